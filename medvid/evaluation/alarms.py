@@ -1,4 +1,4 @@
-"""What the thresholds and the metrics of alarms need to know of scored cases."""
+"""Helpers for alarm thresholds and alarm metrics of anomaly detection, computed from scored cases."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -30,7 +30,7 @@ def find_normal_time(case: ScoredCase, output: str) -> tuple[Bools, Floats]:
     return (labels == 0) & ~is_near_event, borders_s
 
 
-def need_alarms(metrics: Sequence[Metric | CaseMetric]) -> list[str]:
+def list_alarm_metrics(metrics: Sequence[Metric | CaseMetric]) -> list[str]:
     """Return the names of the metrics that need alarm thresholds."""
     return [metric.name for metric in metrics if isinstance(metric, CaseMetric) and metric.of_alarms]
 
@@ -39,16 +39,19 @@ def own_alarms(
     metrics: Sequence[Metric | CaseMetric],
     outputs: Sequence[OutputSpec],
     alarms: Mapping[str, Mapping[str, float]],
-    part: str,
+    split: str,
 ) -> str:
-    """Return a remark on alarm thresholds that metrics have to choose on the very cases they score; empty if none."""
-    names = need_alarms(metrics)
-    unset = [output.name for output in outputs if set(task_of(output).alarms) - set(alarms.get(output.name, {}))]
-    if not names or not unset:
+    """Return a warning if alarm thresholds must be chosen on the scored cases themselves; otherwise an empty string."""
+    metric_names = list_alarm_metrics(metrics)
+    outputs_without_thresholds = [
+        output.name for output in outputs if set(task_of(output).alarms) - set(alarms.get(output.name, {}))
+    ]
+    if not metric_names or not outputs_without_thresholds:
         return ""
     return (
-        f"alarm thresholds of {', '.join(unset)} were chosen on the very cases that are scored ({part}), not "
-        f"beforehand on normal validation cases: {' and '.join(names)} are somewhat optimistic"
+        f"alarm thresholds of {', '.join(outputs_without_thresholds)} were chosen on the very cases that are "
+        f"scored ({split}), not "
+        f"beforehand on normal validation cases: {' and '.join(metric_names)} are somewhat optimistic"
     )
 
 

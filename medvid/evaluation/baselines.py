@@ -15,24 +15,25 @@ def score_baselines(
     accelerator: Accelerator,
     data: tuple[Sequence[Case], Sequence[Case], Sequence[OutputSpec], ClipConfig],
     score: Callable[[nn.Module, str], dict[str, float]],
-    note: Callable[[str], None],
+    warn: Callable[[str], None],
 ) -> dict[str, dict[str, float]]:
     """Return the results of every baseline that suits the data. All processes call it together.
 
     Args:
-        accelerator: the processes.
-        data: the arguments of `BaselineSpec.build`: the cases to fit it to and to score, the outputs, and the clips.
-        score: scores a baseline, given its name.
-        note: is told of a baseline that fails.
+        accelerator: provides the device and the number of processes.
+        data: the arguments of `BaselineSpec.build`: the cases to fit the baseline to, the cases to score, the outputs,
+            and the clip settings.
+        score: scores a baseline, given the module and its name.
+        warn: called with a message if a baseline fails.
     """
-    found = {}
+    scores_by_baseline = {}
     for spec in registry().specs(BaselineSpec):
         name = registry().name_of("baseline", spec)
         try:
-            if (built := resolve(spec.build)(*data)) is not None:
-                found[name] = score(built.to(accelerator.device).eval(), name)
+            if (baseline := resolve(spec.build)(*data)) is not None:
+                scores_by_baseline[name] = score(baseline.to(accelerator.device).eval(), name)
         except Exception as error:  # a failed baseline must not cost the model's result
             if accelerator.num_processes > 1:  # the others may still be scoring it, and would wait
                 raise
-            note(f"baseline {name} left out: {type(error).__name__}: {error}")
-    return found
+            warn(f"baseline {name} left out: {type(error).__name__}: {error}")
+    return scores_by_baseline

@@ -1,4 +1,4 @@
-"""Metrics of masks that are taken at the threshold which is best for all cases together."""
+"""Segmentation metrics at the optimal data set scale (ODS): the one threshold that is best for all cases together."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -16,9 +16,9 @@ from medvid_core.specs import OutputSpec
 def with_classes(
     name: str, values: Tensor, outputs: tuple[OutputSpec, ...], case: Case | None = None
 ) -> dict[str, Tensor]:
-    """Return the mean over classes, ignoring NaN, and each class by name, of values [T,classes].
+    """Split per-class values [T,classes] into named columns: ``name`` (the mean, ignoring NaN) and ``name/class``.
 
-    The classes that were not outlined in the ``case`` are NaN.
+    Classes that are not annotated in ``case`` are set to NaN.
     """
     if case is not None and case.unknown_classes:
         values = values.index_fill(1, torch.tensor(case.unknown_classes, device=values.device) - 1, torch.nan)
@@ -45,26 +45,32 @@ class BestOfCurve(Metric):
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the maximum of a case's own curves; ``…/curve`` [N] is for `across` and `at_best_thresholds`."""
-        curves = {name: _mean_curve(list(values[name])) for name in self._columns(values)}
-        best = {name: float(curve.max()) for name, curve in curves.items()}
-        return {**self._mean(best), **best, **{f"{name}{Metric.CURVE}": curve for name, curve in curves.items()}}
+        curves = {name: _average_curves(list(values[name])) for name in self._list_class_columns(values)}
+        maxima = {name: float(curve.max()) for name, curve in curves.items()}
+        return {
+            **self._average_classes(maxima),
+            **maxima,
+            **{f"{name}{Metric.CURVE}": curve for name, curve in curves.items()},
+        }
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
         """Replace each case's values by those at the threshold that is best for all."""
-        known = [row for row in rows if self.name in row]
-        for column in self._columns(known[0]) if known else ():
-            best = int(np.argmax(_mean_curve([row[f"{column}{Metric.CURVE}"] for row in known])))
-            for row in known:
-                row[column] = float(row[f"{column}{Metric.CURVE}"][best])
-        for row in known:
-            row |= self._mean({column: row[column] for column in self._columns(row)})
+        scored_rows = [row for row in rows if self.name in row]
+        if not scored_rows:
+            return
+        for column in self._list_class_columns(scored_rows[0]):
+            best_threshold = int(np.argmax(_average_curves([row[f"{column}{Metric.CURVE}"] for row in scored_rows])))
+            for row in scored_rows:
+                row[column] = float(row[f"{column}{Metric.CURVE}"][best_threshold])
+        for row in scored_rows:
+            row |= self._average_classes({column: row[column] for column in self._list_class_columns(row)})
 
-    def _columns(self, row: Mapping[str, Any]) -> list[str]:
-        """The columns of a row that belong to a class."""
-        own = [name for name in row if name.split("/")[0] == self.name and not name.endswith(Metric.CURVE)]
-        return [name for name in own if name != self.name] or own
+    def _list_class_columns(self, row: Mapping[str, Any]) -> list[str]:
+        """Return this metric's per-class columns of a row, or its only column if there is a single class."""
+        metric_columns = [name for name in row if name.split("/")[0] == self.name and not name.endswith(Metric.CURVE)]
+        return [name for name in metric_columns if name != self.name] or metric_columns
 
-    def _mean(self, values: Mapping[str, float]) -> dict[str, float]:
+    def _average_classes(self, values: Mapping[str, float]) -> dict[str, float]:
         return {self.name: mean(list(values.values()))} if values else {}
 
 
@@ -75,20 +81,22 @@ def at_best_thresholds(
 ) -> list[dict[str, float]]:
     """Return rows with every `BestOfCurve` at the threshold that is best for these cases together.
 
-    For cases that were scored separately, or together with others: a threshold of other cases does not apply to them.
+    Use this for cases that were scored one by one or as part of a larger set, whose best threshold may differ.
 
     Args:
-        metrics: all metrics; others are ignored.
-        rows: of the cases.
-        curves: curves of the same cases, by name.
+        metrics: all metrics; those that are not a `BestOfCurve` are ignored.
+        rows: the metric values of each case.
+        curves: the curves of the same cases, by column name.
     """
-    full: list[dict[str, Any]] = [{**row, **mine} for row, mine in zip(rows, curves, strict=True)]
+    rows_with_curves: list[dict[str, Any]] = [
+        {**row, **case_curves} for row, case_curves in zip(rows, curves, strict=True)
+    ]
     for metric in metrics:
         if isinstance(metric, BestOfCurve):
-            metric.across([row for row, mine in zip(full, curves, strict=True) if mine], ())
-    return [{name: value for name, value in row.items() if not name.endswith(Metric.CURVE)} for row in full]
+            metric.across([row for row, case_curves in zip(rows_with_curves, curves, strict=True) if case_curves], ())
+    return [{name: value for name, value in row.items() if not name.endswith(Metric.CURVE)} for row in rows_with_curves]
 
 
-def _mean_curve(curves: Sequence[Floats]) -> Floats:
-    """Mean [N] of the defined curves; NaN if none is."""
+def _average_curves(curves: Sequence[Floats]) -> Floats:
+    """Return the mean [N] of the curves at each threshold, ignoring NaN; NaN where no curve is defined."""
     return np.array([mean(values) for values in np.stack(curves).T])

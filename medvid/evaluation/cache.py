@@ -1,4 +1,4 @@
-"""What an evaluation has scored so far, a file for each case: a stopped evaluation goes on from there."""
+"""On-disk cache of scored cases, one file per case, from which an interrupted evaluation resumes."""
 
 import dataclasses
 import json
@@ -26,67 +26,71 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks.scored_case import ScoredCase
 
 FOLDER = "unfinished"
-"""Folder of these files, inside that of the evaluation."""
+"""The subfolder of an evaluation that holds the cache."""
 
 
 class RowCache(UserDict[str, CaseRow]):
-    """Rows by case id; new ones are also written to a file, except those of cases that could not be read.
+    """Result rows by case id. Each new row is also written to a file, unless its case could not be read.
 
     Args:
-        folder: of the evaluation. Call `forget` once its tables are written.
-        asked: everything that determines the rows. Those of an evaluation that asked for something else are dropped.
-        cases: to be scored. The row of a case whose recording, masks or scale have changed is dropped, too.
-        accelerator: the processes, each of which must come here.
+        folder: the output folder of the evaluation. Call `forget` once its tables are written.
+        request: everything that determines the rows. Rows cached for a different request are discarded.
+        cases: the cases to score. A cached row is also discarded if the recording, masks or scale have changed.
+        accelerator: the processes. All of them must construct the cache together.
 
     Raises:
-        DataError: the folder holds the tables of an evaluation that asked for something else.
+        DataError: the folder already holds the tables of an evaluation with a different request.
     """
 
-    def __init__(self, folder: Path, asked: Mapping[str, Any], cases: Sequence[Case], accelerator: Accelerator) -> None:
+    def __init__(
+        self, folder: Path, request: Mapping[str, Any], cases: Sequence[Case], accelerator: Accelerator
+    ) -> None:
         super().__init__()
         self.folder = folder / FOLDER
-        self._files = {case.case_id: f"{_version(case)}.npz" for case in cases}
-        self.data = from_main(accelerator, lambda: self._begin({"asked": hash_of(asked)}))  # all divide the same rest
+        self._files = {case.case_id: f"{_hash_case(case)}.npz" for case in cases}
+        # Only the main process reads the cache, so that all processes agree on which cases remain.
+        self.data = from_main(accelerator, lambda: self._load_rows({"asked": hash_of(request)}))
         self.folder.mkdir(parents=True, exist_ok=True)  # other machines may not see it yet
 
-    def _begin(self, record: Mapping[str, Any]) -> dict[str, CaseRow]:
-        """Return the rows that can be used again."""
+    def _load_rows(self, record: Mapping[str, Any]) -> dict[str, CaseRow]:
+        """Return the cached rows that are still valid. A cache of a different request is cleared first."""
         if read_json(self.folder / "asked.json") != record:
             if (self.folder.parent / StoredRun.SUMMARY).exists():
                 raise DataError(f"{self.folder.parent} already holds another evaluation. Choose another --out.")
             forget(self.folder.parent)
             self.folder.mkdir()
             write_json(self.folder / "asked.json", record)
-        found = {}
+        rows = {}
         for case_id, name in self._files.items():
             with suppress(OSError, ValueError, KeyError, TypeError, EOFError, BadZipFile):  # damaged: scored again
-                found[case_id] = _read(self.folder / name)
-        return found
+                rows[case_id] = _read_row(self.folder / name)
+        return rows
 
     def __setitem__(self, case_id: str, row: CaseRow) -> None:
         super().__setitem__(case_id, row)
         if "problem" not in row:
-            _write(self.folder / self._files[case_id], row)
+            _write_row(self.folder / self._files[case_id], row)
 
 
-def _version(case: Case) -> str:
+def _hash_case(case: Case) -> str:
     """Return a hash of a case, and of the size and time of each of its files."""
     scales = [case.spacing, case.stated_timing[0], case.view]
     return hash_of([case.case_id, case.recording, scales, CaseFiles(case, fan_mask(case)).hash_times()])[:16]
 
 
 def forget(folder: Path) -> None:
-    """Remove what was kept of an evaluation."""
+    """Delete the cached rows of the evaluation in a folder."""
     shutil.rmtree(folder / FOLDER, ignore_errors=True)
 
 
-def _write(path: Path, row: CaseRow) -> None:
-    """Write a row as JSON, in which ``{"": NAME}`` stands for one of the arrays beside it."""
+def _write_row(path: Path, row: CaseRow) -> None:
+    """Write a row to an ``.npz`` file as a JSON tree, in which ``{"": NAME}`` refers to the file's array NAME."""
     arrays: dict[str, Any] = {}
 
     def encode(value: Any) -> object:
         if isinstance(value, np.ndarray):
-            arrays[name := f"array{len(arrays)}"] = value
+            name = f"array{len(arrays)}"
+            arrays[name] = value
             return {"": name}
         if isinstance(value, ScoredCase):
             return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
@@ -98,9 +102,9 @@ def _write(path: Path, row: CaseRow) -> None:
         np.savez(file, tree=np.frombuffer(text.encode(), np.uint8), **arrays)
 
 
-def _read(path: Path) -> CaseRow:
+def _read_row(path: Path) -> CaseRow:
     with np.load(path, allow_pickle=False) as stored:
-        decoder = json.JSONDecoder(object_hook=lambda each: stored[each[""]] if each.keys() == {""} else each)
+        decoder = json.JSONDecoder(object_hook=lambda entry: stored[entry[""]] if entry.keys() == {""} else entry)
         tree = decoder.decode(stored["tree"].tobytes().decode())
     row = CaseRow(tree["row"])
     row.pixels = tree["pixels"]

@@ -1,4 +1,4 @@
-"""Read the further columns of cases as people type them, so that no result depends on a spelling."""
+"""Parse hand-typed metadata columns, so that no result depends on how a value is spelled."""
 
 import math
 import re
@@ -15,19 +15,23 @@ _THOUSANDS = re.compile(r"[-+]?[1-9]\d{0,2},\d{3}")
 
 
 def unify_cells(cells: Sequence[str]) -> list[str]:
-    """Return a column with one spelling for each value, the commonest. A sign for no value, such as ``?``, is empty."""
+    """Replace each cell by the commonest spelling of its value. Missing-value markers such as ``?`` become empty."""
     counts = Counter(cell.strip() for cell in cells)
     has_plus = any(text.startswith("+") for text in counts)
-    usual: dict[str, str] = {}
-    meant = {}
+    spelling_by_key: dict[str, str] = {}
+    canonical = {}
     for text in sorted(counts, key=lambda text: (text.endswith((".0", ",0")), -counts[text], len(text), text)):
-        is_value = (text == "-" and has_plus) or (len(text) == 2 and text.isalpha())  # ND may be an abbreviation
-        meant[text] = "" if is_gap(text) and not is_value else usual.setdefault(_key_value(text), text)
-    return [meant[cell.strip()] for cell in cells]
+        # "-" is a real value if the column also has "+", and two letters such as ND may be an abbreviation.
+        is_value = (text == "-" and has_plus) or (len(text) == 2 and text.isalpha())
+        if is_gap(text) and not is_value:
+            canonical[text] = ""
+        else:
+            canonical[text] = spelling_by_key.setdefault(_normalise_cell(text), text)
+    return [canonical[cell.strip()] for cell in cells]
 
 
-def _key_value(text: str) -> str:
-    """Return what the spellings of a value share. Unlike the names of classes, ``2.5`` and ``2.50`` are one."""
+def _normalise_cell(text: str) -> str:
+    """Return a key that all spellings of a value share. Unlike in class names, ``2.5`` and ``2.50`` are equal."""
     key = name_key(text)
     return key.rstrip("0").rstrip(".") if re.fullmatch(r"-?\d+\.\d+", key) else key
 

@@ -23,13 +23,19 @@ from medvid.evaluation.cache import FOLDER as UNFINISHED
 from medvid.evaluation.cache import RowCache, forget
 from medvid.evaluation.exchanged import warn_of_exchanged_classes
 from medvid.evaluation.metric_choice import build_metrics, describe_absent_metrics, find_directions
-from medvid.evaluation.own_test import compare_with_own_test
+from medvid.evaluation.own_test import compare_with_internal_test
 from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
 from medvid.evaluation.pointing import pointing_of
 from medvid.evaluation.scored import Scored
-from medvid.evaluation.scorer import Scorer, score_live, score_single_frames, unseen_classes, without_further_metrics
+from medvid.evaluation.scorer import (
+    Scorer,
+    list_unseen_classes,
+    score_live,
+    score_single_frames,
+    without_further_metrics,
+)
 from medvid.evaluation.stated import FOLDER as STATED
-from medvid.evaluation.stated import Measured, list_stated, measure_stated
+from medvid.evaluation.stated import MeasuredAnswers, measure_for_comparison, read_reference_values
 from medvid.evaluation.subgroups import find_test_sets
 from medvid.evaluation.tables import write_tables
 from medvid.faults import describe_failures
@@ -69,6 +75,9 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import drop_unneeded_masks, masks_of
 from medvid_core.tasks.scored_case import ScoredCase
 
+_RESULT_TOLERANCE = 1e-4
+"""Two values of a metric that differ by less than this count as the same result."""
+
 
 @open_console("evaluate")
 def score_model(
@@ -88,16 +97,17 @@ def score_model(
     Args:
         run_or_file: a run directory, a model file, or the folder of a cross-validation, to score the mean over its
             models.
-        data: a data set by name or path; None for the one of the run.
-        split: ``train``, ``val``, ``test`` or ``all``; None for ``test`` if the run or the data say which cases these
+        split: ``train``, ``val``, ``test`` or ``all``; None for ``test`` if the run or the data define a test split,
+            else ``all``.
             are, else ``all``.
         out: where to write; None for a folder beside the model.
-        settings: ``key=value`` words that override those of the run, of the kinds in `plan.SETTABLE`.
-        show: writes the page of a result, once its tables are written.
+        settings: ``key=value`` overrides of the run's settings. `plan.SETTABLE` lists the allowed keys.
+        show: writes the HTML report of a result, after its tables are written.
         by: columns by which the result is also broken down, written as ``by_<column>.csv``.
         numbered: whether to take ``NAME-1``, ``NAME-2``, … if the folder beside the model holds an evaluation.
         precision: see `Predictor.load`.
-        is_step: whether the caller joins several evaluations. It then calls `forget` once it has written their result.
+        is_step: whether this is one of several evaluations that the caller combines. The caller must then call
+            `forget` after writing the combined result.
 
     Raises:
         ConfigError: a model file without its run needs ``data``; or model and data have no common class; or a
@@ -112,22 +122,26 @@ def score_model(
     measured = None
     try:
         plan = plan_evaluation(loaded, data, split, settings, by)
-    except (ConfigError, DataError) as error:  # the data may still state what the model measures
+    except (ConfigError, DataError) as error:
+        # The model's outputs cannot be scored, but the data may list reference values for its measurements.
         try:
             plan = plan_measuring()
         except ConfigError, DataError:
             raise error from None
-        if any(case.mask_count for case in plan.index.cases) or (stated := _measure(plan, predictor)) is None:
+        if any(case.mask_count for case in plan.index.cases):
             raise
-        plan, measured = stated
+        comparison = _measure_if_stated(plan, predictor)
+        if comparison is None:
+            raise
+        plan, measured = comparison
     check_processes_have_same_data(accelerator, plan.index.cases)
     name = _name_folder(plan, loaded, precision)
     if numbered and out is None:
         out = from_main(accelerator, lambda: find_free_folder(loaded.home / name))
     with reserved(accelerator, out or loaded.home / name, check=require_free) as folder:
         try:
-            scored = _score(plan, predictor, folder, measured)
-            with _keep_own_log(folder, accelerator):
+            scored = _run_evaluation(plan, predictor, folder, measured)
+            with _open_log(folder, accelerator):
                 if plan.index.paths and accelerator.is_main_process:
                     scored.progress.say(write_paths(folder, plan.index.paths))
                 try:
@@ -135,19 +149,21 @@ def score_model(
                         scored.record["notes"].extend(
                             _compare_with_stated(plan, plan_measuring, predictor, folder / STATED, show)
                         )
-                except Exception:  # the first evaluation stands in any case
-                    _write(scored, accelerator, show)
+                except Exception:  # save the main evaluation even if the comparison fails
+                    _write_results(scored, accelerator, show)
                     raise
-                _write(scored, accelerator, show, is_step)
+                _write_results(scored, accelerator, show, is_step)
         except KeyboardInterrupt as error:
             raise StoppedError("Stopped. What was scored is kept: the same command goes on from there.") from error
     return scored
 
 
-def _keep_own_log(folder: Path, accelerator: Accelerator) -> AbstractContextManager[None]:
+def _open_log(folder: Path, accelerator: Accelerator) -> AbstractContextManager[None]:
     """Write the log of an evaluation, unless it is only a step of another command."""
     with open_console("evaluate") as printer:
-        return keep_log(folder) if accelerator.is_main_process and not printer.makes_several_runs else nullcontext()
+        if accelerator.is_main_process and not printer.makes_several_runs:
+            return keep_log(folder)
+        return nullcontext()
 
 
 def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) -> tuple[list[ScoredCase], str]:
@@ -166,36 +182,41 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
     predictor = Predictor.load(loaded, progress=True)
     accelerator = predictor.accelerator
     progress = predictor.progress
-    plan = plan_evaluation(loaded, data, "val", [*settings, "split.keep_shared=true"], ())  # they are not new
+    # The model has seen its validation patients, so they must be kept explicitly.
+    plan = plan_evaluation(loaded, data, "val", [*settings, "split.keep_shared=true"], ())
     check_processes_have_same_data(accelerator, plan.index.cases)
-    if any(plan.parts.get(case.case_id) != "val" for case in plan.cases):
+    if any(plan.split_by_case.get(case.case_id) != "val" for case in plan.cases):
         raise DataError(f"These are not the validation cases of {loaded.home}. Use the data that it was trained with.")
     if plan.composed.config.evaluate.map or plan.outputs != plan.info.outputs:
         raise ConfigError("Validation needs the model's own classes. Use its data as they were, without evaluate.map.")
     scorer, videos, prepared = prepare_scoring(plan, predictor)
     with progress:
         rows = score_cases(
-            loaded.model, plan.studies(videos), scorer, accelerator, lambda c: progress.track(c, "validation")
+            loaded.model,
+            plan.group_into_studies(videos),
+            scorer,
+            accelerator,
+            lambda c: progress.track(c, "validation"),
         )
-    lost = _note_unprepared(prepared)
-    predictor.say("note", [*collect_flaws(plan.notes).get(Flaw.MODEL_LABELLED, ()), *problems(rows), *lost])
+    unprepared_notes = _describe_unprepared(prepared)
+    predictor.say("note", [*collect_flaws(plan.notes).get(Flaw.MODEL_LABELLED, ()), *problems(rows), *unprepared_notes])
     source = f"{plan.composed.config.dataset.name} (fingerprint {fingerprint(plan.index)[:8]})"
     return [row.scored for row in rows if row.scored], source
 
 
 def _can_measure(plan: EvaluationPlan) -> bool:
-    """Whether the model measures anything in real patients, without the help of prompts."""
+    """Return whether measurements can be compared: the model yields some, without prompts, and the data are real."""
     is_prompted = plan.composed.config.evaluate.prompt != "none"
     return bool(plan.info.preprocess or masks_of(plan.info.outputs)) and not (is_prompted or plan.index.synthetic)
 
 
-def _measure(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan, Measured] | None:
-    """Return `measure_stated`, if the model measures anything and the data state numbers."""
-    if not (_can_measure(plan) and any(map(list_stated, plan.cases))):
+def _measure_if_stated(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan, MeasuredAnswers] | None:
+    """Call `measure_for_comparison` if there are measurements and reference values; otherwise return None."""
+    if not (_can_measure(plan) and any(map(read_reference_values, plan.cases))):
         return None
     scorer, videos, prepared = prepare_scoring(plan, predictor)
-    plan = dataclasses.replace(plan, notes=[*plan.notes, *_note_unprepared(prepared)])
-    return measure_stated(plan, predictor, videos, scorer.windows)
+    plan = dataclasses.replace(plan, notes=[*plan.notes, *_describe_unprepared(prepared)])
+    return measure_for_comparison(plan, predictor, videos, scorer.windows)
 
 
 def _compare_with_stated(
@@ -205,51 +226,55 @@ def _compare_with_stated(
     folder: Path,
     show: Callable[[Scored], None],
 ) -> list[str]:
-    """Write a second evaluation if the data also state what the model measures, and return a note for the first.
+    """Compare measurements with the data's reference values in a second evaluation, and return notes for the first.
 
-    If all the data are scored, ``plan_measuring`` adds the videos without annotation, which belong to no part.
+    If the whole data set is scored, ``plan_measuring`` adds the unannotated videos, which belong to no split.
     """
     try:
-        if plan.part == "all" and (plan.index.skipped or plan.index.unlabelled) and _can_measure(plan):
+        if plan.split == "all" and (plan.index.skipped or plan.index.unlabelled) and _can_measure(plan):
             plan = plan_measuring()
-        stated = _measure(plan, predictor)
+        comparison = _measure_if_stated(plan, predictor)
     except DataError as error:
         predictor.say("note", [str(error)])
         return [str(error)]
-    if not stated:
+    if not comparison:
         return []
-    plan, measured = stated
+    plan, measured = comparison
     folder.mkdir(exist_ok=True)
-    _write(_score(plan, predictor, folder, measured), predictor.accelerator, show)
+    _write_results(_run_evaluation(plan, predictor, folder, measured), predictor.accelerator, show)
     return [f"the comparison with the stated {', '.join(plan.stated)} is in {folder.name}/evaluation.html"]
 
 
-def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: Measured | None) -> Scored:
-    """Score the model's answers, or else what was measured in them, saying what is done."""
+def _run_evaluation(
+    plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: MeasuredAnswers | None
+) -> Scored:
+    """Score the model's predictions (or ``measured``, if given) and the baselines, and log the progress."""
     accelerator = predictor.accelerator
     loaded = predictor.stored
     scan = predictor.scan
     progress = predictor.progress
     scorer, videos, prepared = prepare_scoring(plan, predictor)
-    cases = plan.studies(videos)
+    cases = plan.group_into_studies(videos)
     alarms = plan.info.alarms or StoredRun(loaded.home).training_record.get("alarm_thresholds") or {}
-    notes = [*plan.notes, *_note_unprepared(prepared), *describe_alarms(plan.info)]
-    if remark := own_alarms(scorer.metrics, scorer.others, alarms, plan.part):
-        notes.append(remark)
-    requested = _record(plan, loaded, scorer)
-    code = fingerprint_metrics(plan.outputs, plan.metrics)
-    determining = {"by": registry().distributions, **requested, **({"code": code} if code else {})}
-    cache = RowCache(folder, determining, plan.studies(plan.cases), accelerator)
-    before = f"; {len(cache)} of them were scored before this command was stopped" if cache else ""
-    total = len(plan.studies(plan.index.cases)) + (0 if plan.own else len(plan.index.skipped))
-    progress.say(f"scoring  {len(cases)} of {counted(total, 'case')}, split {plan.part}{before}")
+    notes = [*plan.notes, *_describe_unprepared(prepared), *describe_alarms(plan.info)]
+    if threshold_warning := own_alarms(scorer.metrics, scorer.others, alarms, plan.split):
+        notes.append(threshold_warning)
+    requested = _describe_request(plan, loaded, scorer)
+    metric_code = fingerprint_metrics(plan.outputs, plan.metrics)
+    cache_key = {"by": registry().distributions, **requested}
+    if metric_code:
+        cache_key["code"] = metric_code
+    cache = RowCache(folder, cache_key, plan.group_into_studies(plan.cases), accelerator)
+    resume_note = f"; {len(cache)} of them were scored before this command was stopped" if cache else ""
+    total = len(plan.group_into_studies(plan.index.cases)) + (0 if plan.own else len(plan.index.skipped))
+    progress.say(f"scoring  {len(cases)} of {counted(total, 'case')}, split {plan.split}{resume_note}")
     progress.say(weights_lines(loaded.initial_weights)[0], "detail")
     say_scan(progress, scan)
     for line in (*card_lines(accelerator.device), *prepare_lines(prepared.record)):
         progress.say(line, "once")
     say_notes(progress, notes)
-    planned = requested["mapping"].get("said", [])
-    _print_mapping(planned, progress)
+    planned_mapping = requested["mapping"].get("said", [])
+    _print_mapping(planned_mapping, progress)
     with progress:
         track = functools.partial(progress.track, what="evaluating")
         rows = score_cases(measured or loaded.model, cases, scorer, accelerator, track, cache)
@@ -257,51 +282,67 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: M
         for row in rows:
             row |= measured.describe_case(row["case_id"])
     set_alarms(rows, alarms)
-    cautions = _find_cautions(plan, cases, predictor, scorer)
-    unlike = {name: difference for name, (difference, _) in cautions.items() if difference}
-    unused = group_remarks({name: others for name, (_, others) in cautions.items()})
+
+    input_warnings = _check_inputs(plan, cases, predictor, scorer)
+    distribution_shifts = {case_id: shift for case_id, (shift, _) in input_warnings.items() if shift}
+    unused_notes = group_remarks({case_id: messages for case_id, (_, messages) in input_warnings.items()})
     is_estimated = not scorer.others and any("estimated_dice" in row for row in rows)
-    exchanged = warn_of_exchanged_classes(rows, plan.outputs) if not plan.own else ()
-    unfamiliar = group_remarks({name: [each.note if is_estimated else each.caution] for name, each in unlike.items()})
+    swap_notes = warn_of_exchanged_classes(rows, plan.outputs) if not plan.own else ()
+    shift_notes = group_remarks(
+        {case_id: [shift.note if is_estimated else shift.caution] for case_id, shift in distribution_shifts.items()}
+    )
     results = summarise(rows, scorer.metrics)
-    absent = describe_absent_metrics([name for name in plan.metrics if name in plan.composed.config.metrics], results)
-    for note in (*_notes_on(cases, rows, plan.outputs), *exchanged, *unused, *unfamiliar, *absent):
+    absent_metric_notes = describe_absent_metrics(
+        [name for name in plan.metrics if name in plan.composed.config.metrics], results
+    )
+    for note in (
+        *_describe_scoring_problems(cases, rows, plan.outputs),
+        *swap_notes,
+        *unused_notes,
+        *shift_notes,
+        *absent_metric_notes,
+    ):
         notes.append(note)
         progress.note(note)
-    run = StoredRun(loaded.home).training_record
-    is_own_test = plan.own and plan.part == run.get("split")
-    earlier_results = (run.get("results") or {}) if is_own_test else {}
-    if earlier_results and _repeats(results, earlier_results) and run.get("baselines"):
-        baselines = {"baselines": run["baselines"]}
+
+    # The run's stored baselines are reused if this evaluation reproduces the run's test results.
+    run_record = StoredRun(loaded.home).training_record
+    is_own_test = plan.own and plan.split == run_record.get("split")
+    earlier_results = (run_record.get("results") or {}) if is_own_test else {}
+    if earlier_results and _matches_run_results(results, earlier_results) and run_record.get("baselines"):
+        baselines = {"baselines": run_record["baselines"]}
     else:
-        readable = [case for case, row in zip(cases, rows, strict=True) if row["scored_frames"]]
-        training = _list_training_cases(plan, run) if is_own_test and not measured else []
-        scores = _score_baselines(plan, training, readable, scorer, accelerator, progress)
+        scored_cases = [case for case, row in zip(cases, rows, strict=True) if row["scored_frames"]]
+        training_cases = _list_training_cases(plan, run_record) if is_own_test and not measured else []
+        scores = _score_baselines(plan, training_cases, scored_cases, scorer, accelerator, progress)
         scores |= score_single_frames(rows, scorer)
-        if training:
-            baselines = {"baselines": _add_earlier_baselines(scores, results, run)}
+        if training_cases:
+            baselines = {"baselines": _add_earlier_baselines(scores, results, run_record)}
         else:
             baselines = {"baselines": scores, "baselines_fitted_to": "scored"}
+
     record = {
         **requested,
         "weights": loaded.initial_weights,
-        **({"variant": variant} if (variant := plan.info.variant) else {}),
+        **({"variant": plan.info.variant} if plan.info.variant else {}),
         "mapping": plan.matching.record(rows) if plan.matching else {},
         "scan": scan,
         "preprocess": prepared.record,
         "results": results,
-        "test_sets": {column: find_test_sets(column, plan.cases, plan.index, plan.parts) for column in plan.columns},
+        "test_sets": {
+            column: find_test_sets(column, plan.cases, plan.index, plan.split_by_case) for column in plan.columns
+        },
         **score_live(rows, scorer),
-        "own_test": {} if measured else compare_with_own_test(plan, loaded, results),
+        "own_test": {} if measured else compare_with_internal_test(plan, loaded, results),
         **baselines,
         "alarm_thresholds": alarms,
         "notes": list(map(str, notes)),
         "flaws": collect_flaws(notes),
-        "unlike_training": sorted(unlike),
+        "unlike_training": sorted(distribution_shifts),
         "finished": now(),
         **describe_environment(registry(), accelerator.device, accelerator.num_processes),
     }
-    _print_mapping([line for line in record["mapping"].get("said", []) if line not in planned], progress)
+    _print_mapping([line for line in record["mapping"].get("said", []) if line not in planned_mapping], progress)
     return Scored(
         folder=folder,
         trained=False,
@@ -317,101 +358,116 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: M
     )
 
 
-def _repeats(results: dict[str, float], of_run: dict[str, float | None]) -> bool:
-    """Whether these are the run's own results, so that its baselines apply."""
-    defined = {name: value for name, value in results.items() if math.isfinite(value)}
-    return all(name in of_run and abs((of_run[name] or 0.0) - value) < 1e-4 for name, value in defined.items())
+def _matches_run_results(results: dict[str, float], run_results: dict[str, float | None]) -> bool:
+    """Return whether the results equal those stored by the run, in which case its baselines still apply."""
+    finite_results = {name: value for name, value in results.items() if math.isfinite(value)}
+    return all(
+        name in run_results and abs((run_results[name] or 0.0) - value) < _RESULT_TOLERANCE
+        for name, value in finite_results.items()
+    )
 
 
-def _list_training_cases(plan: EvaluationPlan, run: Mapping[str, Any]) -> list[Case]:
+def _list_training_cases(plan: EvaluationPlan, run_record: Mapping[str, Any]) -> list[Case]:
     """Return the cases to which the run has fitted its baselines; none if other classes are scored now."""
     if plan.matching:
         return []
-    damaged = run.get("damaged", {})
-    cases = [case for case in plan.index.cases if plan.parts.get(case.case_id) == "train"]
+    damaged = run_record.get("damaged", {})
+    cases = [case for case in plan.index.cases if plan.split_by_case.get(case.case_id) == "train"]
     cases = [drop_unneeded_masks(case, plan.outputs) for case in cases if case.case_id not in damaged]
     partial_classes = plan.composed.config.train.partial_classes
     return list(mark_unknown_classes(cases, plan.outputs, partial_classes)) if partial_classes else cases
 
 
 def _add_earlier_baselines(
-    scores: dict[str, dict[str, float]], results: dict[str, float], run: Mapping[str, Any]
+    scores: dict[str, dict[str, float]], results: dict[str, float], run_record: Mapping[str, Any]
 ) -> dict[str, dict[str, float]]:
-    """Keep a run's baselines, such as the untrained network, for its own metrics, if these give what they gave."""
-    earlier_results = run.get("results") or {}
-    shared = {name: value for name, value in results.items() if name in earlier_results}
-    if not _repeats(shared, earlier_results):
+    """Add the run's stored baselines, such as the untrained network, if the common metrics reproduce its results."""
+    earlier_results = run_record.get("results") or {}
+    common_results = {name: value for name, value in results.items() if name in earlier_results}
+    if not _matches_run_results(common_results, earlier_results):
         return scores
     combined = dict(scores)
-    for baseline, values in (run.get("baselines") or {}).items():
-        if kept := {name: value for name, value in values.items() if name in shared and value is not None}:
-            combined[baseline] = scores.get(baseline, {}) | kept
+    for baseline, values in (run_record.get("baselines") or {}).items():
+        if earlier_scores := {
+            name: value for name, value in values.items() if name in common_results and value is not None
+        }:
+            combined[baseline] = scores.get(baseline, {}) | earlier_scores
     return combined
 
 
 def _score_baselines(
     plan: EvaluationPlan,
-    training: Sequence[Case],
+    training_cases: Sequence[Case],
     cases: Sequence[Case],
     scorer: Scorer,
     accelerator: Accelerator,
     progress: Progress,
 ) -> dict[str, dict[str, float]]:
-    """Score the trivial baselines. Without ``training`` cases, they are fitted to the scored ones."""
+    """Score the trivial baselines. Without ``training_cases``, they are fitted to the scored cases."""
     scorer = dataclasses.replace(without_further_metrics(scorer, plan.composed.config.metrics), matching=None)
 
     def score(baseline: nn.Module, name: str) -> dict[str, float]:
         track = functools.partial(progress.track, what=f"{name} baseline")
         return scorer.summarise(score_cases(baseline, cases, scorer, accelerator, track))
 
-    fitted_to = training or [video for case in cases for video in case.videos]
+    fitted_to = training_cases or [video for case in cases for video in case.videos]
     data = fitted_to, cases, scorer.outputs, scorer.clips.config
     with progress:
         return score_baselines(accelerator, data, score, progress.note)
 
 
-def _find_cautions(
+def _check_inputs(
     plan: EvaluationPlan, cases: Sequence[Case], predictor: Predictor, scorer: Scorer
 ) -> dict[str, tuple[Unlikeness, list[str]]]:
-    """Return for each case how it is unlike the training pictures, and what went unused; each process takes a share."""
-    if plan.index.synthetic and (plan.info.synthetic or not plan.info.pictures):  # nothing real is at stake
+    """Compare each case with the training data. The cases are sharded across the processes.
+
+    Returns:
+        By case id: how its images are out of distribution, and warnings about test-time normalisation that was not
+        applied.
+    """
+    if plan.index.synthetic and (plan.info.synthetic or not plan.info.pictures):  # no real data are involved
         return {}
     accelerator = predictor.accelerator
     progress = predictor.progress
-    found = {}
+    warnings_by_case = {}
     group = create_waiting_group(accelerator.num_processes)
-    share = cases[accelerator.process_index :: accelerator.num_processes]
+    shard = cases[accelerator.process_index :: accelerator.num_processes]
     with progress:
-        for case in progress.track(share, "comparing"):
+        for case in progress.track(shard, "comparing"):
             with suppress(DataError):  # scoring has reported it
                 adaptations = predictor.choose_adaptations(case, scorer.windows)
                 unused = warn_of_unused(plan.info, case, scorer.windows.clip, adaptations)
-                found[case.case_id] = unlike_training(plan.info, case, adaptations), unused
-    return gather_results(found, accelerator.num_processes, group)
+                warnings_by_case[case.case_id] = unlike_training(plan.info, case, adaptations), unused
+    return gather_results(warnings_by_case, accelerator.num_processes, group)
 
 
-def _notes_on(cases: Sequence[Case], rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> Iterator[str]:
-    """Yield what is known only after scoring: adapted and unscored videos, and classes that no case holds."""
+def _describe_scoring_problems(
+    cases: Sequence[Case], rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]
+) -> Iterator[str]:
+    """Yield notes on normalised videos, on cases that were not scored, and on classes that occur in no case."""
     pairs = list(zip(cases, rows, strict=True))
     yield from group_remarks({case.case_id: [note_adapted(case, row.get("adapted", ""))] for case, row in pairs})
     for case, row in pairs:
         yield from unread_clips(case, row.scored)
     yield from problems(rows)
-    explained = {row["case_id"] for row in rows if any(key.startswith(("problem", "withheld/")) for key in row)}
-    if bare := [row["case_id"] for row in rows if not row["scored_frames"] and row["case_id"] not in explained]:
-        yield f"{counted(len(bare), 'case')} without a label or mask to score left out: {few(bare, 20)}"
-    if unseen := unseen_classes(rows, outputs):
+    explained_ids = {row["case_id"] for row in rows if any(key.startswith(("problem", "withheld/")) for key in row)}
+    unscored_ids = [row["case_id"] for row in rows if not row["scored_frames"]]
+    if unlabelled_ids := [case_id for case_id in unscored_ids if case_id not in explained_ids]:
+        count = counted(len(unlabelled_ids), "case")
+        yield f"{count} without a label or mask to score left out: {few(unlabelled_ids, 20)}"
+    if unseen := list_unseen_classes(rows, outputs):
         yield f"no scored case holds {few(unseen)}: the result says nothing about it"
 
 
 def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer, Sequence[Case], PreparedCases]:
-    """Return the scorer, the cases that can be scored, and what was prepared."""
+    """Build the scorer and preprocess the cases. Return the scorer, the usable cases and the preprocessing result."""
     config = plan.composed.config
     info = plan.info
     progress = predictor.progress
     pointing = pointing_of(plan.composed.model, config.evaluate)
-    how = info.clip_config(config.clip, frames=config.clip.frames, blend=config.clip.blend)  # may differ from training
-    clips, preparation = plan_clips(info, how, plan.cases, config.cache)
+    # The clip settings may differ from those of training.
+    clip_config = info.clip_config(config.clip, frames=config.clip.frames, blend=config.clip.blend)
+    clips, preparation = plan_clips(info, clip_config, plan.cases, config.cache)
     metrics = build_metrics(plan.metrics, plan.outputs)
     scorer = Scorer(
         plan.outputs, metrics, clips, predictor.device, config.evaluate, pointing, progress.frames, plan.matching
@@ -422,11 +478,11 @@ def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer,
     return scorer, prepared.of(plan.cases), prepared
 
 
-def _note_unprepared(prepared: PreparedCases) -> list[Note]:
+def _describe_unprepared(prepared: PreparedCases) -> list[Note]:
     return [Flaw.SKIPPED_CASES.mark(f"left out {line}") for line in describe_failures(prepared.skipped)]
 
 
-def _record(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
+def _describe_request(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
     """Return what was requested, as recorded in ``summary.json``."""
     config = plan.composed.config
     clip = scorer.clips.config
@@ -443,11 +499,11 @@ def _record(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, A
             "settings": dataclasses.asdict(config.dataset.config),
             "fingerprint": fingerprint(plan.index),
             "outputs": [output.to_dict() for output in plan.outputs],
-            "split": plan.part,
-            "cases": len(plan.studies(plan.cases)),
+            "split": plan.split,
+            "cases": len(plan.group_into_studies(plan.cases)),
             "of_the_run": plan.own,
-            "learnt_by_the_run": plan.learnt,
-            "left_out_as_learnt": len(plan.left_out),
+            "learnt_by_the_run": plan.seen_ids,
+            "left_out_as_learnt": len(plan.excluded_ids),
         },
         "evaluate": dataclasses.asdict(config.evaluate),
         "studies": count_studies(plan.cases, plan.info.pooling),
@@ -461,13 +517,15 @@ def _record(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, A
 
 
 def _print_mapping(lines: Sequence[str], progress: Progress) -> None:
-    """Print lines where the scores go, so that the two stay together."""
+    """Print the class mapping to standard output, so that it stays with the scores."""
     for line in lines:
         progress.say(f"mapped   {line}", stdout=True)
 
 
-def _write(scored: Scored, accelerator: Accelerator, show: Callable[[Scored], None], is_step: bool = False) -> None:
-    """In the main process, write tables and record, print and show the result, and tell the plugins."""
+def _write_results(
+    scored: Scored, accelerator: Accelerator, show: Callable[[Scored], None], is_step: bool = False
+) -> None:
+    """In the main process, write the tables, summary and report, print the results, and notify the plugins."""
     if not accelerator.is_main_process:
         return
     write_tables(scored.folder, scored.rows, scored.scorer.outputs)
@@ -482,40 +540,41 @@ def _write(scored: Scored, accelerator: Accelerator, show: Callable[[Scored], No
     show(scored)
     Observers(registry()).notify("medvid_scored", scored=scored)
     if not is_step:
-        forget(scored.folder)  # last: until then, the same command goes on
+        forget(scored.folder)  # done last, so that an interrupted command can resume up to this point
     scored.progress.say(f"wrote    {scored.folder}", "script")
 
 
 def _name_folder(plan: EvaluationPlan, loaded: Loaded, precision: str) -> str:
-    """Return a name that tells apart data sets, folders of one layout, calibrated copies and precisions."""
+    """Return a folder name that distinguishes data sets, their locations, splits, calibrated models and precisions."""
     config = plan.composed.config
     dataset = config.dataset.name.replace("/", "-")
-    words = ["evaluation", dataset]
+    name_parts = ["evaluation", dataset]
     if config.data_root:
         root = Path(config.data_root)
-        place = [root.parent.name, root.stem] if root.is_file() else [root.name]
-        words += [word for word in place if word != dataset]
-    words.append(plan.part)
+        location = [root.parent.name, root.stem] if root.is_file() else [root.name]
+        name_parts += [word for word in location if word != dataset]
+    name_parts.append(plan.split)
     if plan.info.calibration and loaded.file.name != MODEL_FILE:
-        words.append(loaded.file.stem)
+        name_parts.append(loaded.file.stem)
     if precision == "bf16":
-        words.append(precision)
-    return "-".join(words)
+        name_parts.append(precision)
+    return "-".join(name_parts)
 
 
-def find_free_folder(usual: Path) -> Path:
-    """Return the first of ``usual``, ``usual-1``, … that holds no evaluation, or a stopped one."""
-    folders = (usual.with_name(f"{usual.name}-{number}") if number else usual for number in itertools.count())
-    return next(each for each in folders if (each / UNFINISHED).exists() or not StoredRun(each).kind)
+def find_free_folder(default_folder: Path) -> Path:
+    """Return the first of ``NAME``, ``NAME-1``, … that holds no evaluation or only an interrupted one."""
+    numbered_folders = (default_folder.with_name(f"{default_folder.name}-{number}") for number in itertools.count(1))
+    folders = itertools.chain([default_folder], numbered_folders)
+    return next(folder for folder in folders if (folder / UNFINISHED).exists() or not StoredRun(folder).kind)
 
 
 def require_free(folder: Path) -> None:
-    """Refuse an output folder that is not empty.
+    """Check that an output folder is empty or holds an interrupted evaluation.
 
     Raises:
-        DataError: naming it.
+        DataError: it holds anything else.
     """
-    if (folder / UNFINISHED).exists():  # perhaps with its tables, but without its page
+    if (folder / UNFINISHED).exists():  # the tables may be written already, but not the report
         return
     if (folder / StoredRun.SUMMARY).exists() or (folder / StoredRun.CASES).exists():
         raise DataError(f"{folder} already holds an evaluation. Choose another --out.")

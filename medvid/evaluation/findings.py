@@ -1,4 +1,4 @@
-"""Classes, grades and labels as yes-or-no findings, and when there are too few patients to say anything."""
+"""Classes, grades and labels as binary findings, and the minimum numbers of patients for reporting a statistic."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,18 +15,18 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 FEWEST_PATIENTS = 10
-FEWEST_OF_A_CLASS = 5
+MIN_PATIENTS_PER_CLASS = 5
 TOO_FEW_PATIENTS = f"fewer than {FEWEST_PATIENTS} patients"
-TOO_FEW = f"{TOO_FEW_PATIENTS}, or fewer than {FEWEST_OF_A_CLASS} with or without the finding"
+TOO_FEW = f"{TOO_FEW_PATIENTS}, or fewer than {MIN_PATIENTS_PER_CLASS} with or without the finding"
 
 
 @dataclass(frozen=True)
 class Finding:
-    """A class against all others, a label, or "above this grade", in the N cases in which it is known.
+    """A binary finding in the N cases where it is known: a class against the rest, a label, or "above this grade".
 
     Attributes:
         name: as in the columns ``p/<output>/<name>``.
-        column: its place among the output's probabilities.
+        column: its index among the output's probabilities.
         p: its probability, [N].
         y: whether it is present, [N].
         patients: the patient of each case, [N].
@@ -40,31 +40,35 @@ class Finding:
 
     @property
     def enough(self) -> bool:
-        """Whether there are enough patients for a number: see `TOO_FEW`."""
-        rarer = min(len(set(self.patients[self.y])), len(set(self.patients[~self.y])))
-        return len(set(self.patients)) >= FEWEST_PATIENTS and rarer >= FEWEST_OF_A_CLASS
+        """Whether there are enough patients to report a statistic; see `TOO_FEW`."""
+        minority_count = min(len(set(self.patients[self.y])), len(set(self.patients[~self.y])))
+        return len(set(self.patients)) >= FEWEST_PATIENTS and minority_count >= MIN_PATIENTS_PER_CLASS
 
 
 def events(output: OutputSpec, true: Floats) -> Floats:
-    """Return targets [N,...] in the form of the probabilities, [N,K]: 1, 0, or NaN where unknown."""
+    """Encode targets [N,...] like the probabilities, [N,K]: 1, 0, or NaN where unknown."""
     if task_of(output).several:
         return true
-    places = np.arange(len(task_of(output).labels(output)))
-    return np.asarray(places == true[:, None] if are_shares(output) else places < true[:, None], np.float64)
+    class_indices = np.arange(len(task_of(output).labels(output)))
+    if are_shares(output):  # mutually exclusive classes: one-hot
+        return np.asarray(class_indices == true[:, None], np.float64)
+    return np.asarray(class_indices < true[:, None], np.float64)  # grades: cumulative
 
 
-def findings(output: OutputSpec, cases: Sequence[ScoredCase], both: bool = False) -> list[Finding]:
-    """Return the findings of an output; of two classes only the positive one, unless ``both``."""
+def findings(output: OutputSpec, cases: Sequence[ScoredCase], keep_normal_class: bool = False) -> list[Finding]:
+    """Return the findings of an output; of two classes only the positive one, unless ``keep_normal_class``."""
     predicted, true = together(cases, output)
-    annotated = stacked(cases, ("annotated", output.name), lambda case: output.name in case.true).astype(bool)
-    patients = stacked(cases, "patient", lambda case: case.group_id)[annotated]
-    found = []
+    is_annotated = stacked(cases, ("annotated", output.name), lambda case: output.name in case.true).astype(bool)
+    patients = stacked(cases, "patient", lambda case: case.group_id)[is_annotated]
+    binary_findings = []
     for column, (name, y) in enumerate(zip(task_of(output).labels(output), events(output, true).T, strict=True)):
-        known = ~np.isnan(y)
-        found.append(Finding(name, column, predicted[known, column], y[known] > 0.5, patients[known]))
-    if are_shares(output) and len(found) == 2 and not both:
-        del found[find_normal(output.classes)]
-    return found
+        is_known = ~np.isnan(y)
+        binary_findings.append(
+            Finding(name, column, predicted[is_known, column], y[is_known] > 0.5, patients[is_known])
+        )
+    if are_shares(output) and len(binary_findings) == 2 and not keep_normal_class:
+        del binary_findings[find_normal(output.classes)]
+    return binary_findings
 
 
 def has_findings(output: OutputSpec) -> bool:

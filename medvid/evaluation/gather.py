@@ -1,4 +1,4 @@
-"""What metrics of whole cases share: collecting cases, and caching slow computations."""
+"""Helpers for case-level metrics: stack the values of many cases into arrays, and cache them across resamples."""
 
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
@@ -14,96 +14,104 @@ from medvid_core.tasks import task_of
 
 
 class Drawn(Sequence[ScoredCase]):
-    """Cases at some indices of a pool: a normal sequence, but `together` and `stacked` process no case twice.
+    """A resample of cases, such as a bootstrap sample, stored as indices into a pool.
 
-    A bootstrap summarises thousands of draws from one pool of cases.
+    It behaves like a normal sequence. A bootstrap evaluates thousands of resamples of one pool, so `together` and
+    `stacked` compute their arrays once for the pool and then only index them.
 
     Args:
         pool: all cases.
-        places: indices of the drawn cases, in order, with repetition; None: all.
-        kept: results computed for the whole pool; shared by all draws from it.
+        indices: the indices of the sampled cases, in order and with repetition; None for all cases.
+        cache: results computed for the whole pool, shared by all its resamples.
     """
 
     def __init__(
         self,
         pool: Sequence[ScoredCase],
-        places: npt.NDArray[np.int64] | None = None,
-        kept: dict[Hashable, Any] | None = None,
+        indices: npt.NDArray[np.int64] | None = None,
+        cache: dict[Hashable, Any] | None = None,
     ) -> None:
-        self.pool, self.places = pool, np.arange(len(pool)) if places is None else places
-        self._kept: dict[Hashable, Any] = {} if kept is None else kept
+        self.pool = pool
+        self.places = np.arange(len(pool)) if indices is None else indices
+        self._cache: dict[Hashable, Any] = {} if cache is None else cache
 
-    def draw(self, places: Sequence[int]) -> Drawn:
-        """Return the cases at some indices of this draw."""
-        return Drawn(self.pool, self.places[np.asarray(places, np.int64)], self._kept)
+    def draw(self, indices: Sequence[int]) -> Drawn:
+        """Return the cases at some indices of this resample, sharing its pool and cache."""
+        return Drawn(self.pool, self.places[np.asarray(indices, np.int64)], self._cache)
 
     def of_pool[T](self, key: Hashable, compute: Callable[[Sequence[ScoredCase]], T]) -> T:
         """Return the result of ``compute`` for the pool, computed at the first request for ``key``."""
-        if key not in self._kept:
-            self._kept[key] = compute(self.pool)
-        value: T = self._kept[key]
+        if key not in self._cache:
+            self._cache[key] = compute(self.pool)
+        value: T = self._cache[key]
         return value
 
     def __len__(self) -> int:
-        """Return the number of drawn cases."""
+        """Return the number of sampled cases."""
         return len(self.places)
 
     @overload
-    def __getitem__(self, number: int) -> ScoredCase: ...
+    def __getitem__(self, index: int) -> ScoredCase: ...
 
     @overload
-    def __getitem__(self, number: slice) -> Drawn: ...
+    def __getitem__(self, index: slice) -> Drawn: ...
 
-    def __getitem__(self, number: int | slice) -> ScoredCase | Drawn:
+    def __getitem__(self, index: int | slice) -> ScoredCase | Drawn:
         """Return one case, or those of a slice."""
-        if isinstance(number, slice):
-            return Drawn(self.pool, self.places[number], self._kept)
-        return self.pool[int(self.places[number])]
+        if isinstance(index, slice):
+            return Drawn(self.pool, self.places[index], self._cache)
+        return self.pool[int(self.places[index])]
 
 
 def together(cases: Sequence[ScoredCase], output: OutputSpec, weighted: bool = False) -> tuple[Floats, Floats]:
     """Return prediction [N,...] and ground truth [N,...] for the N cases in which this output is known.
 
-    To decide classes, ask for the ``weighted`` prediction; see `ScoredCase.get_weighted`.
+    To choose a class from the prediction, set ``weighted``; see `ScoredCase.get_weighted`.
     """
     if isinstance(cases, Drawn):
-        compute = partial(_numbered, output=output, weighted=weighted)
+        compute = partial(_stack_with_rows, output=output, weighted=weighted)
         predicted, true, rows = cases.of_pool(("together", output.name, weighted), compute)
-        drawn = rows[cases.places]
-        drawn = drawn[drawn >= 0]
-        return predicted[drawn], true[drawn]
+        sampled_rows = rows[cases.places]
+        sampled_rows = sampled_rows[sampled_rows >= 0]
+        return predicted[sampled_rows], true[sampled_rows]
     name = output.name
-    known = [case for case in cases if name in case.true]
-    predicted = np.array([case.get_weighted(name) if weighted else case.predicted[name] for case in known], np.float64)
-    true = np.array([case.true[name] for case in known], dtype=np.float64)
-    if known:
+    labelled_cases = [case for case in cases if name in case.true]
+    predicted = np.array(
+        [case.get_weighted(name) if weighted else case.predicted[name] for case in labelled_cases], np.float64
+    )
+    true = np.array([case.true[name] for case in labelled_cases], dtype=np.float64)
+    if labelled_cases:
         return predicted, true
     width = len(task_of(output).labels(output))
     return predicted.reshape(0, width), true.reshape((0, width) if task_of(output).several else (0,))
 
 
-def _numbered(cases: Sequence[ScoredCase], output: OutputSpec, weighted: bool) -> tuple[Floats, Floats, Integers]:
+def _stack_with_rows(
+    cases: Sequence[ScoredCase], output: OutputSpec, weighted: bool
+) -> tuple[Floats, Floats, Integers]:
     """Return the result of `together`, and the row of each case in it; -1 for cases without this output."""
-    known = np.array([output.name in case.true for case in cases], dtype=bool)
-    return *together(cases, output, weighted), np.where(known, known.cumsum() - 1, -1)
+    is_labelled = np.array([output.name in case.true for case in cases], dtype=bool)
+    return *together(cases, output, weighted), np.where(is_labelled, is_labelled.cumsum() - 1, -1)
 
 
-def stacked(cases: Sequence[ScoredCase], key: Hashable, of: Callable[[ScoredCase], npt.ArrayLike]) -> npt.NDArray[Any]:
-    """Return a value that depends only on the single case for every case, [N,...]; computed once, cached as ``key``."""
+def stacked(
+    cases: Sequence[ScoredCase], key: Hashable, get_value: Callable[[ScoredCase], npt.ArrayLike]
+) -> npt.NDArray[Any]:
+    """Stack ``get_value(case)`` of all cases, [N,...]. It is computed once per case and cached under ``key``."""
     if isinstance(cases, Drawn):
-        values = cases.of_pool(("stacked", key), lambda pool: stacked(pool, key, of))
+        values = cases.of_pool(("stacked", key), lambda pool: stacked(pool, key, get_value))
         return values[cases.places]
-    return np.array([remembered(case, key, partial(of, case)) for case in cases])
+    return np.array([remembered(case, key, partial(get_value, case)) for case in cases])
 
 
 def remembered[T](scored: ScoredCase | ScoredFrames | Drawn, key: Hashable, compute: Callable[[], T]) -> T:
-    """Return the result of ``compute`` for this case, these frames or this draw, cached under ``key``.
+    """Return the result of ``compute`` for this case, these frames or this resample, cached under ``key``.
 
     A bootstrap summarises the same cases thousands of times, and several metrics measure the same frames; results that
     depend only on these are computed once. They are stored on these objects and deleted with them.
     """
-    kept: dict[Hashable, Any] = vars(scored).setdefault("_remembered", {})
-    if key not in kept:
-        kept[key] = compute()
-    value: T = kept[key]
+    cache: dict[Hashable, Any] = vars(scored).setdefault("_remembered", {})
+    if key not in cache:
+        cache[key] = compute()
+    value: T = cache[key]
     return value

@@ -16,24 +16,28 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 
-TWO_MEANINGS = ("precision", "recall", "mae")
-"""Metrics that differ in meaning between pixels and cases: no defaults if a model predicts masks and something else."""
+AMBIGUOUS_METRICS = ("precision", "recall", "mae")
+"""Metrics that mean one thing for pixels and another for cases. They are no defaults if a model predicts both."""
 
-_WHERE_PRESENT = {"dice": "dice-present", "jaccard": "jaccard-present"}
-"""For the metrics that give a full score to an empty answer in an empty frame, those that leave such frames out."""
+_PRESENT_ONLY_VARIANTS = {"dice": "dice-present", "jaccard": "jaccard-present"}
+"""Maps each metric that gives a perfect score to a correctly empty frame to its variant that skips such frames."""
 
-_GIVERS_OF_DEFAULTS = (Giver.DEFAULT, Giver.RECIPE, Giver.PRESET, Giver.DATASET, Giver.PLAN)
+_DEFAULT_ORIGINS = (Giver.DEFAULT, Giver.RECIPE, Giver.PRESET, Giver.DATASET, Giver.PLAN)
 
 
 def metric_names(names: Sequence[str], outputs: Sequence[OutputSpec], cases: Sequence[Case] = ()) -> tuple[str, ...]:
-    """Return the metrics to compute; for ``auto``, the usual ones for the tasks, then those that the cases allow."""
+    """Return the metrics to compute. ``auto`` expands to the tasks' defaults, plus any that these cases support."""
     if "auto" not in names:
         return tuple(names)
-    usual = dict.fromkeys(name for output in outputs for name in task_of(output).choose_metrics(output))
-    further = (name for output in outputs for name in task_of(output).further_metrics(output, cases))
-    chosen = dict.fromkeys([*(each for name in names for each in (usual if name == "auto" else [name])), *further])
-    mixed = masks_of(outputs) is not None and len(without_masks(outputs)) > 0
-    return tuple(name for name in chosen if name in names or not mixed or name not in TWO_MEANINGS)
+    default_names = [name for output in outputs for name in task_of(output).choose_metrics(output)]
+    expanded: list[str] = []
+    for name in names:
+        expanded += default_names if name == "auto" else [name]
+    for output in outputs:
+        expanded += task_of(output).further_metrics(output, cases)
+    if masks_of(outputs) is not None and without_masks(outputs):
+        expanded = [name for name in expanded if name in names or name not in AMBIGUOUS_METRICS]
+    return tuple(dict.fromkeys(expanded))
 
 
 def build_metrics(names: Sequence[str], outputs: tuple[OutputSpec, ...]) -> tuple[Metric | CaseMetric, ...]:
@@ -45,21 +49,21 @@ def build_metrics(names: Sequence[str], outputs: tuple[OutputSpec, ...]) -> tupl
     metrics = []
     for name in metric_names(names, outputs):
         spec = registry().get(MetricSpec, name)
-        fitting = tuple(output for output in outputs if output.task in spec.tasks)
-        if not fitting:
+        matching_outputs = tuple(output for output in outputs if output.task in spec.tasks)
+        if not matching_outputs:
             require_tasks(spec, outputs)
-        metrics.append(build_metric(spec, fitting))
+        metrics.append(build_metric(spec, matching_outputs))
     return tuple(metrics)
 
 
 def describe_absent_metrics(names: Sequence[str], summary: Mapping[str, float]) -> list[str]:
-    """Return a note for each metric that was asked for by name, but has found nothing to measure in the cases."""
-    scored = {column.partition("/")[0] for column in summary}
+    """Return a note for each explicitly requested metric that found nothing to measure in the cases."""
+    scored_metrics = {column.partition("/")[0] for column in summary}
     specs = (registry().get(MetricSpec, name) for name in names if name != "auto")
     return [
         f"{spec.name} is left out, because these cases lack what it measures. {spec.card.summary}".strip()
         for spec in specs
-        if spec.name not in scored
+        if spec.name not in scored_metrics
     ]
 
 
@@ -72,7 +76,7 @@ def find_directions(names: Sequence[str]) -> dict[str, bool]:
 def list_run_metrics(
     composed: ResolvedConfig, outputs: Sequence[OutputSpec], cases: Sequence[Case], run: StoredRun | None = None
 ) -> Sequence[str]:
-    """Return the metrics of a run, in order. One that has begun keeps its first, unless the settings name another."""
+    """Return a run's metrics in order. A started run keeps its first metric, unless the settings name another."""
     names = metric_names(composed.config.metrics, outputs, cases)
     if run and run.is_run and read_config_file(run / run.CONFIG)["metrics"][0] == composed.config.metrics[0]:
         return choose_first_metric(names, composed, outputs, (), run.training_record)
@@ -86,27 +90,29 @@ def choose_first_metric(
     cases: Sequence[Case],
     record: Mapping[str, Any],
 ) -> Sequence[str]:
-    """Put the overlap where a structure is present first, if it can be absent. Users and papers keep their order.
+    """Put ``dice-present`` or ``jaccard-present`` first if a structure is absent from some frames.
 
-    The first metric heads the results and chooses the checkpoint, so finding nothing must score badly in it.
+    The first metric is the headline result and selects the best checkpoint, so an empty prediction must score badly
+    in it. An order given by the user or by a published method is kept.
 
     Args:
-        names: the metrics that the settings call for.
-        composed: these settings.
-        outputs: what is scored.
-        cases: whose masks show whether a structure can be absent.
-        record: of the model's run; empty if there is none yet. If the run has put that metric first, it stays there.
+        names: the metrics from the settings.
+        composed: the resolved config.
+        outputs: the outputs that are scored.
+        cases: the cases whose masks show whether a structure can be absent.
+        record: the record of the model's run; empty if there is none yet. If that run put the variant first, it
+            stays first.
     """
-    present = _WHERE_PRESENT.get(names[0])
+    present_variant = _PRESENT_ONLY_VARIANTS.get(names[0])
     origin = composed.origins["metrics"]
     is_automatic = composed.config.metrics[0] == "auto"
-    if present is None or composed.config.train.method or (origin == COMMAND_LINE and not is_automatic):
+    if present_variant is None or composed.config.train.method or (origin == COMMAND_LINE and not is_automatic):
         return names
-    reordered = (present, *(name for name in names if name != present))
-    if next(iter(record.get("metrics", ())), "") == present:
+    reordered = (present_variant, *(name for name in names if name != present_variant))
+    if next(iter(record.get("metrics", ())), "") == present_variant:
         return reordered
-    if not is_automatic and read_origins(record).get("metrics", origin).giver not in _GIVERS_OF_DEFAULTS:
+    if not is_automatic and read_origins(record).get("metrics", origin).giver not in _DEFAULT_ORIGINS:
         return names
     contents = Content.of_each(cases, outputs)
-    can_be_absent = any(min(each.presence, default=1) < 1 for each in contents if each.annotated)
+    can_be_absent = any(min(content.presence, default=1) < 1 for content in contents if content.annotated)
     return reordered if can_be_absent else names

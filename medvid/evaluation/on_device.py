@@ -26,7 +26,7 @@ class FramesOnDevice(ScoredFrames):
 
     @functools.cached_property
     def probabilities(self) -> Tensor:  # type: ignore[override]
-        """[T,K,H,W]. At the size of the video, they are by far the largest copy."""
+        """Class probabilities [T,K,H,W] on the CPU. At the video's resolution, this is by far the largest copy."""
         return self._maps.cpu()
 
     @functools.cached_property
@@ -39,39 +39,44 @@ class FramesOnDevice(ScoredFrames):
 
     @functools.cached_property
     def _likeliest(self) -> Tensor:
-        if self._is_in_use("probabilities"):
+        if self._is_on_host("probabilities"):
             return super()._likeliest
         return PendingCopy(self._classes_on_device).read()
 
-    def _is_in_use(self, *names: str) -> bool:
-        """Whether a metric has read or replaced one of these attributes. From then on, the host's copy counts."""
+    def _is_on_host(self, *names: str) -> bool:
+        """Return whether a metric has read or replaced one of these attributes. If so, the CPU copy must be used."""
         return any(name in vars(self) for name in names)
 
     def get_tensors(self) -> tuple[Tensor, Tensor]:
         """Return the probabilities and the annotation as bytes, on the GPU."""
-        return super().get_tensors() if self._is_in_use("probabilities", "mask") else (self._maps, self._mask_on_device)
+        return (
+            super().get_tensors() if self._is_on_host("probabilities", "mask") else (self._maps, self._mask_on_device)
+        )
 
     @functools.cached_property
     def pairs(self) -> Integers:
-        """For each frame, how many annotated pixels of each class were predicted as which, [T,K,K]."""
-        frames = len(self._maps)
-        classes = self.foreground.stop
-        rows = self._mask_on_device.clamp(max=classes).int()  # unlabelled pixels get a row of their own
-        rows += (classes + 1) * torch.arange(frames, dtype=torch.int32, device=rows.device).view(-1, 1, 1)
-        codes = rows * classes + self._classes_on_device
-        counts = torch.bincount(codes.flatten(), minlength=frames * (classes + 1) * classes)
-        return counts.cpu().numpy().reshape(frames, classes + 1, classes)[:, :classes]
+        """The confusion matrix of each frame's annotated pixels, with the true classes in the rows, [T,K,K]."""
+        num_frames = len(self._maps)
+        num_classes = self.foreground.stop
+        # Encode (frame, true class, predicted class) as one integer, so that one bincount gives all matrices.
+        rows = self._mask_on_device.clamp(max=num_classes).int()  # unlabelled pixels get an extra row
+        rows += (num_classes + 1) * torch.arange(num_frames, dtype=torch.int32, device=rows.device).view(-1, 1, 1)
+        codes = rows * num_classes + self._classes_on_device
+        counts = torch.bincount(codes.flatten(), minlength=num_frames * (num_classes + 1) * num_classes)
+        return counts.cpu().numpy().reshape(num_frames, num_classes + 1, num_classes)[:, :num_classes]
 
     @functools.cached_property
     def confusion(self) -> Tensor:
         """See `ScoredFrames.confusion`."""
-        if self._is_in_use("probabilities", "mask", "predicted", "valid"):
+        if self._is_on_host("probabilities", "mask", "predicted", "valid"):
             return super().confusion
-        hits = self.pairs.diagonal(axis1=1, axis2=2)
-        extra = self.pairs.sum(1) - hits
-        missed = self.pairs.sum(2) - hits
-        others = self.pairs.sum((1, 2))[:, None] - hits - extra - missed
-        return torch.from_numpy(np.stack([hits, extra, missed, others], 2)[:, 1:]).double()
+        true_positives = self.pairs.diagonal(axis1=1, axis2=2)
+        false_positives = self.pairs.sum(1) - true_positives
+        false_negatives = self.pairs.sum(2) - true_positives
+        true_negatives = self.pairs.sum((1, 2))[:, None] - true_positives - false_positives - false_negatives
+        return torch.from_numpy(
+            np.stack([true_positives, false_positives, false_negatives, true_negatives], 2)[:, 1:]
+        ).double()
 
 
 class DeviceFrameScorer(FrameScorer):

@@ -1,8 +1,8 @@
-"""Keep the outputs of the trained network, so that it computes each batch of windows only once.
+"""On-disk cache of a trained network's outputs, so that each batch of windows is computed only once.
 
-The end of a run passes the same videos many times: to validate, to fit each part, to score, and to draw. All that
-follows the network differs between these passes, and so the cache sits at the network. An entry is found by the whole
-content of its batch, but not by the weights: whoever changes the network must call `OutputCache.forget`.
+At the end of a run, the same videos pass through the network many times: for validation, for post-hoc fitting, for
+scoring and for figures. Only the network's outputs are common to these passes, so they are what is cached. The key is
+a hash of the whole batch, but not of the weights: code that changes the network must call `OutputCache.forget`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -19,33 +19,33 @@ from medvid.runs.weights import hash_tensors
 from medvid.system.hashes import hash_of
 from medvid_core.cases import Batch
 
-_STRIDES = "strides/"
-"""Before the name of an output: its layout in memory, on which the rounding of later steps may depend."""
+_STRIDES_PREFIX = "strides/"
+"""Key prefix for the strides of an output. They are restored because the rounding of later steps may depend on them."""
 
 
 class OutputCache:
-    """A file for each batch, in a folder that the processes of a host share. All of them must `forget` together.
+    """One file per batch, in a folder shared by the processes of a host. All of them must call `forget` together.
 
     Args:
         network: see `follow`.
-        folder: None if nothing is kept.
-        take_room: takes the room for a file of so many bytes, and returns whether there is any.
+        folder: where to store the outputs; None disables the cache.
+        reserve_space: reserves disk space for a file of the given number of bytes, and returns whether it succeeded.
     """
 
     def __init__(
-        self, network: nn.Module, folder: Path | None = None, take_room: Callable[[int], bool] = lambda size: True
+        self, network: nn.Module, folder: Path | None = None, reserve_space: Callable[[int], bool] = lambda size: True
     ) -> None:
         self.folder = folder
-        self._take_room = take_room
+        self._reserve_space = reserve_space
         self._is_full = False
         self._frame_version = 0
         self._clip_version = 0
         self.follow(network)
 
     def follow(self, network: nn.Module) -> None:
-        """Keep the outputs of this network, and of its shallow copies. Any other model is simply called."""
+        """Cache the outputs of this network and of its shallow copies. Any other model is called without caching."""
         self.network = network
-        self._usual_hooks = _count_hooks(network)
+        self._initial_hook_count = _count_hooks(network)
 
     def run(self, model: nn.Module, batch: Batch) -> Any:
         """Return the outputs of a model in evaluation mode."""
@@ -59,34 +59,41 @@ class OutputCache:
         return outputs
 
     def forget(self, keeps_single_frames: bool = False) -> None:
-        """Stop using what is kept, because the network has changed."""
+        """Invalidate the cached outputs after the network has changed.
+
+        With ``keeps_single_frames``, the outputs for single frames stay valid, because only temporal layers changed.
+        """
         self._clip_version += 1
-        self._frame_version += not keeps_single_frames
+        if not keeps_single_frames:
+            self._frame_version += 1
 
     def close(self) -> None:
-        """Call the network from now on."""
+        """Disable the cache."""
         self.folder = None
 
     def _find_file(self, model: nn.Module, batch: Batch) -> Path | None:
+        """Return the cache file of a batch, or None if this call must not be cached."""
         if self.folder is None or model._modules is not self.network._modules:
             return None
-        if _count_hooks(model) != self._usual_hooks:  # a new one waits for a call, perhaps to collect features
+        if (
+            _count_hooks(model) != self._initial_hook_count
+        ):  # a new hook, such as one that collects features, must be called
             return None
         entries = dict(_list_entries(batch))
         tensors = {name: value for name, value in entries.items() if isinstance(value, Tensor)}
-        others = entries | {name: (value.dtype, value.shape) for name, value in tensors.items()}
+        description = entries | {name: (value.dtype, value.shape) for name, value in tensors.items()}
         if not all(isinstance(value, str | int | float | Tensor | None) for value in entries.values()):
             return None
         version = self._frame_version if batch["video"].shape[1] == 1 else self._clip_version
-        return self.folder / hash_of([version, repr(others), hash_tensors(tensors.items())])
+        return self.folder / hash_of([version, repr(description), hash_tensors(tensors.items())])
 
     def _write(self, path: Path, content: bytes) -> None:
         try:
-            self._is_full = not self._take_room(len(content))
+            self._is_full = not self._reserve_space(len(content))
             if not self._is_full:
                 with suppress(FileExistsError), path.open("xb") as file:
                     file.write(content)
-        except OSError:  # the disk is full, which must only cost time
+        except OSError:  # a full disk only makes the run slower
             self._is_full = True
 
 
@@ -95,10 +102,11 @@ def _count_hooks(model: nn.Module) -> int:
 
 
 def _list_entries(value: object, name: str = "") -> Iterator[tuple[str, object]]:
-    """Yield all that a batch holds at any depth, each under its path."""
+    """Yield the path and the value of each leaf of a nested batch."""
     if isinstance(value, Mapping | list | tuple):
-        for key, part in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from _list_entries(part, f"{name}/{key}")
+        children = value.items() if isinstance(value, Mapping) else enumerate(value)
+        for key, child in children:
+            yield from _list_entries(child, f"{name}/{key}")
     else:
         yield name, value
 
@@ -107,7 +115,7 @@ def _encode(outputs: Mapping[str, Tensor]) -> bytes:
     tensors = {}
     for name, output in outputs.items():
         tensors[name] = output.clone(memory_format=torch.contiguous_format)
-        tensors[_STRIDES + name] = torch.tensor(torch.empty_like(output).stride(), dtype=torch.int64)
+        tensors[_STRIDES_PREFIX + name] = torch.tensor(torch.empty_like(output).stride(), dtype=torch.int64)
     content: bytes = safetensors.torch.save(tensors)
     return content
 
@@ -115,7 +123,7 @@ def _encode(outputs: Mapping[str, Tensor]) -> bytes:
 def _decode(content: bytes) -> dict[str, Tensor]:
     tensors = safetensors.torch.load(content)
     return {
-        name: output.new_empty_strided(output.shape, tensors[_STRIDES + name].tolist()).copy_(output)
+        name: output.new_empty_strided(output.shape, tensors[_STRIDES_PREFIX + name].tolist()).copy_(output)
         for name, output in tensors.items()
-        if not name.startswith(_STRIDES)
+        if not name.startswith(_STRIDES_PREFIX)
     }

@@ -1,4 +1,4 @@
-"""The result of a run's own test, to be shown beside its result on other data."""
+"""Compare an external test with the run's internal test, that is, the test split of its training data."""
 
 import math
 from collections.abc import Mapping
@@ -13,43 +13,45 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import masks_of
 
 
-def compare_with_own_test(
+def compare_with_internal_test(
     plan: EvaluationPlan, loaded: Loaded, results: Mapping[str, float]
 ) -> dict[str, dict[str, float]]:
-    """Return ``own`` and ``here`` for each column that means the same in the run's test and in these results."""
+    """Return, for each comparable column, the run's internal result (key ``own``) and this one (key ``here``)."""
     run = StoredRun(loaded.home)
     if plan.own or loaded.file.name != MODEL_FILE or not _is_scored_alike(plan, run):
         return {}
-    own = run.training_record.get("results") or {}
-    found = {}
+    internal_results = run.training_record.get("results") or {}
+    comparison = {}
     for column, value in results.items():
         metric = column.split("/")[0]
-        name = _find_own_column(plan, column)
+        name = _find_internal_column(plan, column)
         if (
-            own.get(name) is not None
+            internal_results.get(name) is not None
             and math.isfinite(value)
-            and _find_units(own, metric) == _find_units(results, metric)
+            and _find_units(internal_results, metric) == _find_units(results, metric)
         ):
-            found[name] = {"own": own[name], "here": value}
-    return found
+            comparison[name] = {"own": internal_results[name], "here": value}
+    return comparison
 
 
 def _is_scored_alike(plan: EvaluationPlan, run: StoredRun) -> bool:
+    """Return whether the run's test used the same resolution, prompts, pooling and kind of annotations."""
     record = run.training_record
-    now = plan.composed.config.evaluate
-    if record.get("split") != "test" or run.config_file is None or now.map:
+    current_settings = plan.composed.config.evaluate
+    if record.get("split") != "test" or run.config_file is None or current_settings.map:
         return False
-    then = read_config_file(run.config_file)
+    run_settings = read_config_file(run.config_file)
     return (
-        (then.get("evaluate.at", "source"), then.get("evaluate.prompt", "none")) == (now.at, now.prompt)
+        (run_settings.get("evaluate.at", "source"), run_settings.get("evaluate.prompt", "none"))
+        == (current_settings.at, current_settings.prompt)
         and (record.get("studies") or {}).get("pool") == plan.info.pooling.get("pool")
         and (Flaw.MODEL_LABELLED in read_flaws(record)) == (Flaw.MODEL_LABELLED in collect_flaws(plan.notes))
     )
 
 
-def _find_own_column(plan: EvaluationPlan, column: str) -> str:
-    """Return the run's name for a column, or nothing. If only some structures are scored, their mean has none."""
-    if [each.classes for each in plan.outputs] == [each.classes for each in plan.info.outputs]:
+def _find_internal_column(plan: EvaluationPlan, column: str) -> str:
+    """Return the column's name in the run's results, or "" if it has none, as for a mean over only some structures."""
+    if [output.classes for output in plan.outputs] == [output.classes for output in plan.info.outputs]:
         return column
     if (masks := masks_of(plan.outputs)) is None:
         return ""

@@ -1,4 +1,4 @@
-"""What an evaluation is asked to score: its settings, cases, classes and pooling."""
+"""Plan an evaluation: resolve its settings, and choose its cases, class mapping, metrics and pooling."""
 
 import dataclasses
 import functools
@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from medvid.cohort.index import add_unannotated, index_data
 from medvid.cohort.inheritance import Inheritance
 from medvid.cohort.partial import mark_unknown_classes, warn_of_scribbles
-from medvid.evaluation.mapping.match import Matched, match
+from medvid.evaluation.mapping.match import DatasetMapping, match
 from medvid.evaluation.metric_choice import choose_first_metric, metric_names
-from medvid.evaluation.selection import Selection, refuse_future_namesakes, select_cases
+from medvid.evaluation.selection import Selection, check_patient_id_collisions, select_cases
 from medvid.evaluation.subgroups import values_by
 from medvid.faults import describe_failures
 from medvid.formatting import counted
@@ -34,8 +34,8 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import drop_unneeded_masks, masks_of
 
-_OF_CLIPS = ("clip.overlap", "clip.blend", "clip.adapt", STAGE)
-SETTABLE = (*_OF_CLIPS, "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
+_CLIP_SETTINGS = ("clip.overlap", "clip.blend", "clip.adapt", STAGE)
+SETTABLE = (*_CLIP_SETTINGS, "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
 """Settings, or their prefixes, that an evaluation accepts; all others belong to the trained model."""
 
 
@@ -44,65 +44,65 @@ class EvaluationPlan:
     """The cases, outputs and metrics of one evaluation.
 
     Attributes:
-        info: the model.
-        composed: the settings of its run, overridden by those given now.
+        info: the model's metadata.
+        composed: the resolved config: the settings of the model's run, with the user's overrides.
         index: the data set.
-        part: of the data: ``train``, ``val``, ``test`` or ``all``.
-        matching: how the model's classes are compared with the data's; None if they are the same.
-        outputs: what is scored.
-        metrics: their names.
-        cases: to be scored, each with what these outputs need.
-        columns: by name and case id, the values in the columns by which the result is broken down.
-        parts: by case id, the part of the run that a recording is in.
-        own: whether the data are the run's.
-        learnt: ids of the cases that the model has learnt from.
-        left_out: ids of the cases that are not scored for that reason.
-        notes: what a reader of the result should know.
-        stated: if measurements are compared with stated values, the measured column for each of these.
+        split: the split that is scored: ``train``, ``val``, ``test`` or ``all``.
+        matching: the mapping between the model's classes and the data's; None if they are the same.
+        outputs: the outputs that are scored.
+        metrics: the names of the metrics.
+        cases: the cases to score, each with the annotations that these outputs need.
+        columns: the subgroup columns, as column name → case id → value.
+        split_by_case: case id → the split of the run that contains its recording.
+        own: whether this is the data set that the model was trained with.
+        seen_ids: the ids of scored cases whose patients the model was trained or validated on.
+        excluded_ids: the ids of cases that are excluded for that reason.
+        notes: notes and warnings for the reader of the result.
+        stated: if measurements are compared with reference values, reference column → measured column.
     """
 
     info: ModelInfo
     composed: ResolvedConfig
     index: Index
-    part: str
-    matching: Matched | None
+    split: str
+    matching: DatasetMapping | None
     outputs: tuple[OutputSpec, ...]
     metrics: Sequence[str]
     cases: Sequence[Case]
     columns: Mapping[str, Mapping[str, str]]
-    parts: Mapping[str, str]
+    split_by_case: Mapping[str, str]
     own: bool
-    learnt: Sequence[str]
-    left_out: Sequence[str]
+    seen_ids: Sequence[str]
+    excluded_ids: Sequence[str]
     notes: Sequence[Note]
     stated: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
-    def studies(self, videos: Sequence[Case]) -> list[Case]:
-        """Return videos as they are scored: one case per study if answers are pooled."""
+    def group_into_studies(self, videos: Sequence[Case]) -> list[Case]:
+        """Return the cases as they are scored: one per study if predictions are pooled, else one per video."""
         return merge_into_studies(videos, self.info.pooling, self.index.cases)
 
 
 def check_settings(settings: Sequence[str]) -> None:
-    """Refuse settings that the trained model has fixed: they would be silently ignored."""
+    """Reject overrides of settings that were fixed in training, because they would be silently ignored."""
     for key in parse_overrides(settings):
-        if not any(key.startswith(known) if known.endswith(".") else key == known for known in SETTABLE):
-            kinds = ", ".join(f"{known}*" if known.endswith(".") else known for known in SETTABLE)
+        if not any(key.startswith(allowed) if allowed.endswith(".") else key == allowed for allowed in SETTABLE):
+            kinds = ", ".join(f"{allowed}*" if allowed.endswith(".") else allowed for allowed in SETTABLE)
             raise ConfigError(f"{key} was fixed when the model was trained. evaluate takes {kinds}, not {key}.")
 
 
 def check_other_data(
     info: ModelInfo, data: str, settings: Sequence[str], training: ResolvedConfig | None = None
 ) -> Index:
-    """Return the cases of other data, or refuse them as an evaluation would. The model need not be trained yet.
+    """Index an external data set, and raise the errors that evaluating on it would. The model may be untrained.
 
-    With the settings of its ``training``, the ids of the patients whom it may learn from are compared too.
+    If the config of the ``training`` is given, the patient ids of both data sets are also checked for overlap.
     """
     check_settings(settings)
     compose = functools.partial(compose_for, info, data, config_file=None)
     composed, index = Inheritance(info, data, settings, None).read(compose, index_data, info.outputs)
-    _match(info.outputs, index, composed, own=False)
+    _match_outputs(info.outputs, index, composed, is_training_data=False)
     if training is not None:
-        refuse_future_namesakes(training, composed, index)
+        check_patient_id_collisions(training, composed, index)
     return index
 
 
@@ -114,84 +114,88 @@ def plan_evaluation(
     by: Sequence[str],
     only_measures: bool = False,
 ) -> EvaluationPlan:
-    """Open the data and choose the cases; refuse early whatever can be refused.
+    """Open the data and choose the cases, raising every error that can be found before scoring.
 
-    If it ``only_measures``, the data need not hold anything that the model predicts.
+    With ``only_measures``, only measurements are compared, so the data need no annotations for the model's outputs.
     """
     info = describe(loaded.model)
     abilities = find_abilities(loaded.model)
     has_stage = abilities.temporal_stage is not None
-    composed, index = _read(loaded, data, expand_stage_setting(settings, has_stage), only_measures)
-    chosen = select_cases(composed, loaded, index, split, settings)
-    at_home = data is None and bool(chosen.parts)
-    scored = dataclasses.replace(index, cases=tuple(chosen.cases))
-    matching = None if only_measures else _match(info.outputs, scored, composed, at_home)
+    composed, index = _read_config_and_index(loaded, data, expand_stage_setting(settings, has_stage), only_measures)
+    selection = select_cases(composed, loaded, index, split, settings)
+    uses_run_data = data is None and bool(selection.split_by_case)
+    selected_index = dataclasses.replace(index, cases=tuple(selection.cases))
+    matching = None if only_measures else _match_outputs(info.outputs, selected_index, composed, uses_run_data)
     if matching:
-        chosen = dataclasses.replace(chosen, cases=list(matching.cases))
-    if chosen.own and (partial := composed.config.train.partial_classes):
+        selection = dataclasses.replace(selection, cases=list(matching.cases))
+    if selection.is_training_data and (partial_classes := composed.config.train.partial_classes):
         if matching:
             raise ConfigError(
-                f"These videos are scored with train.partial_classes=[{','.join(partial)}], so their classes cannot be "
-                "mapped. Leave evaluate.map and dataset.classes as they were in training."
+                f"These videos are scored with train.partial_classes=[{','.join(partial_classes)}], so their classes "
+                "cannot be mapped. Leave evaluate.map and dataset.classes as they were in training."
             )
-        chosen = dataclasses.replace(chosen, cases=mark_unknown_classes(chosen.cases, info.outputs, partial))
+        selection = dataclasses.replace(
+            selection, cases=mark_unknown_classes(selection.cases, info.outputs, partial_classes)
+        )
     outputs = matching.outputs if matching else info.outputs
-    otherwise = "none" if composed.config.study.pool == "none" else "auto"
-    pooling = use_pooling(loaded.model, matching.cases if matching else index.cases, settings, otherwise)
-    studies = merge_into_studies(chosen.cases, pooling, index.cases)
+    default_pooling = "none" if composed.config.study.pool == "none" else "auto"
+    pooling = use_pooling(loaded.model, matching.cases if matching else index.cases, settings, default_pooling)
+    studies = merge_into_studies(selection.cases, pooling, index.cases)
     if not studies:
-        raise DataError(f"No {chosen.part} video has one of study.views={list(pooling['views'])}. Name more views.")
+        raise DataError(f"No {selection.split} video has one of study.views={list(pooling['views'])}. Name more views.")
     metrics = matching.metrics if matching else metric_names(composed.config.metrics, outputs, index.cases)
     record = (StoredRun(loaded.runs[0]) if loaded.runs else StoredRun.of_model(loaded.file)).training_record
     return EvaluationPlan(
         info=describe(loaded.model),
         composed=composed,
         index=index,
-        part=chosen.part,
+        split=selection.split,
         matching=matching,
         outputs=outputs,
-        metrics=choose_first_metric(metrics, composed, outputs, () if only_measures else chosen.cases, record),
-        cases=[drop_unneeded_masks(case, outputs) for case in chosen.cases],
+        metrics=choose_first_metric(metrics, composed, outputs, () if only_measures else selection.cases, record),
+        cases=[drop_unneeded_masks(case, outputs) for case in selection.cases],
         columns={
-            column: dict(zip((s.case_id for s in studies), values_by(column, studies, chosen.parts), strict=True))
+            column: dict(
+                zip((s.case_id for s in studies), values_by(column, studies, selection.split_by_case), strict=True)
+            )
             for column in by
         },
-        parts=chosen.parts,
-        own=chosen.own,
-        learnt=list(chosen.learnt),
-        left_out=list(chosen.left_out),
+        split_by_case=selection.split_by_case,
+        own=selection.is_training_data,
+        seen_ids=list(selection.seen_ids),
+        excluded_ids=list(selection.excluded_ids),
         notes=[
             *([SYNTHETIC] if info.synthetic and not index.synthetic else []),
             *warn_if_unfinished(loaded.home),
             *index.notes,
-            *([] if chosen.own else _describe_unscored(index, chosen, outputs)),
-            *chosen.notes,
-            *(warn_of_scribbles(chosen.cases) if masks_of(outputs) else []),
-            *format_notes(chosen.cases, info.black_out),
-            *describe_pooling(chosen.cases, pooling),
+            *([] if selection.is_training_data else _describe_unscored(index, selection, outputs)),
+            *selection.notes,
+            *(warn_of_scribbles(selection.cases) if masks_of(outputs) else []),
+            *format_notes(selection.cases, info.black_out),
+            *describe_pooling(selection.cases, pooling),
             *warn_of_other_views(info.pooling, studies),
             *calibration_notes(describe(loaded.model)),
             *on_stage(abilities),
-            *on_rates(info, chosen.cases, composed.config.clip.adapt),
+            *on_rates(info, selection.cases, composed.config.clip.adapt),
             *on_weights(info, composed.original),
         ],
     )
 
 
-def _read(
+def _read_config_and_index(
     loaded: Loaded, data: str | None, settings: Sequence[str], only_measures: bool
 ) -> tuple[ResolvedConfig, Index]:
     """Return the settings and the cases. The run's own data are read as in training, even if they have been moved."""
     info = describe(loaded.model)
-    compose = functools.partial(_compose, loaded, data)
+    compose = functools.partial(_resolve_config, loaded, data)
     inheritance = Inheritance(info, data, settings, StoredRun.of_model(loaded.file).config_file)
-    runs = [StoredRun(each) for each in loaded.runs] or [StoredRun.of_model(loaded.file)]
+    runs = [StoredRun(folder) for folder in loaded.runs] or [StoredRun.of_model(loaded.file)]
     if only_measures:
-        return inheritance.read(compose, _index_any)
+        return inheritance.read(compose, _index_all_videos)
     return inheritance.read_copy(compose, runs) or inheritance.read(compose, index_data, info.outputs)
 
 
-def _index_any(composed: ResolvedConfig) -> Index:
+def _index_all_videos(composed: ResolvedConfig) -> Index:
     """Return all videos, with whatever annotations they have."""
     try:
         index = index_data(composed)
@@ -200,19 +204,23 @@ def _index_any(composed: ResolvedConfig) -> Index:
     return add_unannotated(index, list_videos(composed)) if index.skipped or index.unlabelled else index
 
 
-def _describe_unscored(index: Index, chosen: Selection, outputs: Sequence[OutputSpec]) -> Iterator[str]:
-    """Yield notes on the videos and frames of new data that the result does not cover."""
+def _describe_unscored(index: Index, selection: Selection, outputs: Sequence[OutputSpec]) -> Iterator[str]:
+    """Yield notes on the videos and frames of an external data set that are not scored."""
     yield from (f"left out {line}" for line in describe_failures(index.skipped))
-    scored = {*chosen.left_out, *(case.case_id for case in chosen.cases)}
-    if others := [case.case_id for case in index.cases if case.case_id not in scored]:
-        remedy = "" if chosen.part == "all" else f"; only the {chosen.part} cases count without --split all"
-        yield f"{counted(len(others), 'video')} left out: {few(others, 20)}{remedy}"
-    drawn = [case for case in chosen.cases if case.mask_count] if masks_of(outputs) else []
-    if (masks := sum(case.mask_count for case in drawn)) < (frames := sum(case.frames for case in drawn)):
-        yield f"{masks:,} of {frames:,} frames have masks; the others are unlabelled, and are not scored"
+    covered_ids = {*selection.excluded_ids, *(case.case_id for case in selection.cases)}
+    if unscored_ids := [case.case_id for case in index.cases if case.case_id not in covered_ids]:
+        remedy = "" if selection.split == "all" else f"; only the {selection.split} cases count without --split all"
+        yield f"{counted(len(unscored_ids), 'video')} left out: {few(unscored_ids, 20)}{remedy}"
+    if not masks_of(outputs):
+        return
+    annotated_cases = [case for case in selection.cases if case.mask_count]
+    num_masks = sum(case.mask_count for case in annotated_cases)
+    num_frames = sum(case.frames for case in annotated_cases)
+    if num_masks < num_frames:
+        yield f"{num_masks:,} of {num_frames:,} frames have masks; the others are unlabelled, and are not scored"
 
 
-def _compose(loaded: Loaded, data: str | None, settings: Sequence[str]) -> ResolvedConfig:
+def _resolve_config(loaded: Loaded, data: str | None, settings: Sequence[str]) -> ResolvedConfig:
     """Return the settings of the run, overridden by those given now."""
     info = describe(loaded.model)
     config_file = StoredRun.of_model(loaded.file).config_file
@@ -220,18 +228,22 @@ def _compose(loaded: Loaded, data: str | None, settings: Sequence[str]) -> Resol
         raise ConfigError(f"{loaded.file} has no run beside it, so its data are unknown. Name them with --data.")
     # overlaps are checked against the model's clips, not those of a preset
     overlap = (f"clip.overlap={info.overlap}",) if info.overlap else ()
-    own = (f"clip.frames={info.frames}", f"clip.blend={info.blend}", *overlap)
-    # what the run says holds for its own data
-    sample = ("evaluate.consecutive=false", "evaluate.model_labelled=false") if data else ()
-    return compose_for(info, data, (*own, *sample, *settings), config_file)
+    clip_overrides = (f"clip.frames={info.frames}", f"clip.blend={info.blend}", *overlap)
+    # these two settings of the run describe its training data, so they are reset for other data
+    data_overrides = ("evaluate.consecutive=false", "evaluate.model_labelled=false") if data else ()
+    return compose_for(info, data, (*clip_overrides, *data_overrides, *settings), config_file)
 
 
-def _match(outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig, own: bool) -> Matched | None:
-    """Say how to compare a model with data; None: as they are. ``own``: whether it was trained with them.
+def _match_outputs(
+    outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig, is_training_data: bool
+) -> DatasetMapping | None:
+    """Return the mapping between a model's outputs and the data's, or None if the training data need no mapping.
 
     Raises:
         ConfigError: they cannot be compared.
     """
-    offered = {(output.name, output.task, output.classes) for output in index.outputs}
-    same = not composed.config.evaluate.map and all((o.name, o.task, o.classes) in offered for o in outputs)
-    return None if same and own else match(outputs, index, composed)
+    data_outputs = {(output.name, output.task, output.classes) for output in index.outputs}
+    has_same_outputs = not composed.config.evaluate.map and all(
+        (o.name, o.task, o.classes) in data_outputs for o in outputs
+    )
+    return None if has_same_outputs and is_training_data else match(outputs, index, composed)

@@ -9,7 +9,7 @@ from medvid_core.specs import ModelSpec, load_module
 
 
 def pointing_of(spec: ModelSpec, settings: EvaluateConfig) -> Pointing | None:
-    """Return the module that makes prompts from annotations, as `EvaluateConfig.prompt` asks; None for no prompts.
+    """Return the module that derives prompts from annotations; None if `EvaluateConfig.prompt` is ``none``.
 
     Raises:
         ConfigError: the model takes no prompts.

@@ -1,7 +1,7 @@
-"""The record of results. Its rows are runs, folds or models, and every table of metrics is a view of it.
+"""Tables of results, whose rows are runs, folds or models. Every table of metrics in a report is built from these.
 
-A value is named by its metric, such as ``dice``, or by a part of the metric, such as ``dice/lv``. The views are in
-`medvid.reports.result_tables`.
+A value is named after its metric, such as ``dice``. A sub-value adds a suffix for a class, unit or output, such as
+``dice/lv``. `medvid.reports.result_tables` renders the tables.
 """
 
 import functools
@@ -31,7 +31,7 @@ OF_THE_MODEL = ("untrained", "single-frames")
 """The baselines that differ between models, and that look at the video."""
 
 SMALL = 10
-"""A result on fewer patients gets a caution."""
+"""A result on fewer patients than this gets a small-sample warning."""
 
 
 @dataclass(frozen=True)
@@ -39,11 +39,11 @@ class Value(Estimate):
     """The result of a row in one metric. Whatever is unknown or undefined is NaN.
 
     Attributes:
-        value: over all test cases; for several seeds, their mean.
-        low: lower end of the 95 % interval over patients.
-        high: its upper end.
-        patients: their number.
-        of_seeds: the value of each run.
+        value: the value over all test cases; for several seeds, their mean.
+        low: lower bound of the 95 % confidence interval over patients.
+        high: its upper bound.
+        patients: the number of patients.
+        of_seeds: the value of each seed's run.
         method: how the interval was computed.
         deviation: the standard deviation (n - 1) of the seeds, folds or cases whose mean the value is.
     """
@@ -67,12 +67,12 @@ class Difference(Estimate):
     """A row's value minus that of the reference row, on the same cases.
 
     Attributes:
-        difference: of the two values.
-        low: lower end of the 95 % interval over patients; NaN if there is none.
-        high: its upper end.
-        p_value: of the permutation test over patients, two-sided; NaN if the test is impossible.
-        p_holm: the same, corrected by Holm for comparing several models.
-        patients: their number.
+        difference: the difference of the two values.
+        low: lower bound of the 95 % confidence interval over patients; NaN if there is none.
+        high: its upper bound.
+        p_value: of the two-sided permutation test over patients; NaN if the test is impossible.
+        p_holm: the p-value after Holm's correction for comparing several models.
+        patients: the number of patients.
         discordant: number of patients for whom the two differ.
     """
 
@@ -90,7 +90,7 @@ class Row:
     """The results of a run, a fold, a model or a baseline. ``row[name]`` is undefined if it lacks that value.
 
     Attributes:
-        label: its name in tables and pictures.
+        label: its name in tables and figures.
         values: by name.
         differences: from the reference row, by name; empty if the row is compared with none.
     """
@@ -109,8 +109,8 @@ class Row:
 
     def to_dict(self) -> dict[str, dict[str, Any]]:
         """Return the values with the fields that ``cv.json`` and ``comparison.json`` hold."""
-        stored = ("value", "low", "high", "patients", "of_seeds", "method", "note")
-        return {name: {key: getattr(value, key) for key in stored} for name, value in self.values.items()}
+        stored_fields = ("value", "low", "high", "patients", "of_seeds", "method", "note")
+        return {name: {key: getattr(value, key) for key in stored_fields} for name, value in self.values.items()}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,7 +119,7 @@ class Results[RowT_co: Row]:
 
     Attributes:
         rows: the runs, folds or models. The main result comes first.
-        baselines: what simpler answers reach on the same cases, by their names in `BASELINES`.
+        baselines: the results of simple baselines on the same cases, by their names in `BASELINES`.
         metrics: whether higher is better, for each metric; the headline comes first.
         outputs: what is predicted.
         cases: number of scored cases.
@@ -140,15 +140,15 @@ class Results[RowT_co: Row]:
 
     @functools.cached_property
     def names(self) -> list[str]:
-        """The names of the first row's values, each metric followed by its parts."""
+        """The names of the first row's values, each metric followed by its sub-values."""
         return [name for metric in self.metrics for name in self.rows[0].values if metric_of(name) == metric]
 
     @functools.cached_property
     def main(self) -> list[str]:
-        """The names that are not parts. A metric of several outputs has one for each, such as ``mae/ef``."""
-        unnamed = [metric for metric in self.metrics if metric not in self.names]
-        of_outputs = {f"{metric}/{output.name}" for metric in unnamed for output in self.outputs}
-        return [name for name in self.names if name in self.metrics or name in of_outputs]
+        """The names of the top-level values. A metric of several outputs has one per output, such as ``mae/ef``."""
+        per_output_metrics = [metric for metric in self.metrics if metric not in self.names]
+        per_output_names = {f"{metric}/{output.name}" for metric in per_output_metrics for output in self.outputs}
+        return [name for name in self.names if name in self.metrics or name in per_output_names]
 
     @property
     def headline(self) -> str:
@@ -157,61 +157,63 @@ class Results[RowT_co: Row]:
 
     @property
     def classes(self) -> list[str]:
-        """The classes and numbers for which metrics may have parts."""
-        several = [output for output in self.outputs if len(output.classes) > 1]
-        return list(dict.fromkeys(label for output in several for label in output.classes))
+        """The classes and regression targets for which metrics may have sub-values."""
+        multiclass_outputs = [output for output in self.outputs if len(output.classes) > 1]
+        return list(dict.fromkeys(label for output in multiclass_outputs for label in output.classes))
 
     def list_class_parts(self, name: str) -> dict[str, str]:
         """Return class → name for the classes in which a value is also given: ``dice`` has ``lv`` → ``dice/lv``."""
         return {label: f"{name}/{label}" for label in self.classes if f"{name}/{label}" in self.names}
 
     def find_unit(self, name: str) -> str:
-        """Return the unit of a distance, which a part with the same value states: ``hd95/mm``. Empty for others."""
+        """Return the unit of a distance, read from the sub-value that repeats it (``hd95/mm``); else ""."""
         values = self.rows[0]
         units = (unit for unit in ("mm", "pixels") if values[f"{name}/{unit}"].is_defined)
         return next((unit for unit in units if math.isclose(values[f"{name}/{unit}"].value, values[name].value)), "")
 
     def is_redundant(self, name: str) -> bool:
-        """Whether a part tells a reader nothing: it repeats a value to state its unit, or counts no undefined case."""
-        whole, _, part = name.rpartition("/")
-        if not whole or part in self.classes:
+        """Return whether a sub-value can be hidden: it only repeats a value with its unit, or counts zero cases."""
+        parent, _, suffix = name.rpartition("/")
+        if not parent or suffix in self.classes:
             return False
-        return part == self.find_unit(whole) or (part == "undefined" and not any(row[name].value for row in self.rows))
+        return suffix == self.find_unit(parent) or (
+            suffix == "undefined" and not any(row[name].value for row in self.rows)
+        )
 
     def is_higher_better(self, name: str) -> bool:
-        """Whether larger values of a metric, or of its part, are better."""
+        """Return whether larger is better for a metric or one of its sub-values."""
         return self.metrics.get(metric_of(name), True)
 
-    def beats(self, one: Row, other: Row) -> bool:
+    def beats(self, row: Row, other: Row) -> bool:
         """Whether one row has a better headline value than another; false if either is undefined."""
-        return is_better(one[self.headline].value, other[self.headline].value, self.is_higher_better(self.headline))
+        return is_better(row[self.headline].value, other[self.headline].value, self.is_higher_better(self.headline))
 
-    def beats_clearly(self, one: Row, baseline: Row) -> bool:
+    def beats_clearly(self, row: Row, baseline: Row) -> bool:
         """Whether the whole interval of a row's headline value is better than a baseline's value.
 
         Without an interval, as when all patients score alike, the value decides if there are enough patients.
         """
-        if not self.beats(one, baseline):
+        if not self.beats(row, baseline):
             return False
-        value = one[self.headline]
+        value = row[self.headline]
         if not has_width(value.low, value.high):
             return self.patients >= SMALL
         return not value.low <= baseline[self.headline].value <= value.high
 
-    def doubt_lead(self, one: Row, baseline: Row) -> str:
-        """Return the words between a row and a baseline in a caution; empty for a clear lead, or without values."""
-        if not (one[self.headline].is_defined and baseline[self.headline].is_defined):
+    def doubt_lead(self, row: Row, baseline: Row) -> str:
+        """Return the phrase of a warning that a row does not clearly beat a baseline; "" if it does or is undefined."""
+        if not (row[self.headline].is_defined and baseline[self.headline].is_defined):
             return ""
-        if not self.beats(one, baseline):
+        if not self.beats(row, baseline):
             return "does not beat"
-        return "" if self.beats_clearly(one, baseline) else "may be no better than"
+        return "" if self.beats_clearly(row, baseline) else "may be no better than"
 
     @property
     def strongest_baseline(self) -> Row | None:
         """The baseline with the best headline value; None if none has one."""
-        scored = [row for row in self.baselines.values() if row[self.headline].is_defined]
+        scored_baselines = [row for row in self.baselines.values() if row[self.headline].is_defined]
         choose = max if self.is_higher_better(self.headline) else min
-        return choose(scored, key=lambda row: row[self.headline].value, default=None)
+        return choose(scored_baselines, key=lambda row: row[self.headline].value, default=None)
 
 
 def is_better(value: float, other: float, is_higher_better: bool) -> bool:
@@ -238,10 +240,10 @@ def _average(numbers: Sequence[float]) -> Value:
 
 def read_row(label: str, scores: Mapping[str, Any], intervals: Mapping[str, Sequence[Any]] | None = None) -> Row:
     """Return stored scores as a row; ``intervals`` has the two ends for some of them."""
-    ends = {name: tuple(map(as_float, both)) for name, both in (intervals or {}).items() if both}
+    bounds = {name: tuple(map(as_float, interval)) for name, interval in (intervals or {}).items() if interval}
     values = {}
     for name, score in scores.items():
-        low, high = ends.get(name, (math.nan, math.nan))
+        low, high = bounds.get(name, (math.nan, math.nan))
         values[name] = Value(as_float(score), low, high)
     return Row(label, values)
 
@@ -249,14 +251,14 @@ def read_row(label: str, scores: Mapping[str, Any], intervals: Mapping[str, Sequ
 def read_baselines(record: Mapping[str, Any]) -> dict[str, Row]:
     """Return the baselines in the record of a run or an evaluation, in the order of `BASELINES`."""
     stored = record.get("baselines") or {}
-    scored = [name for name in dict.fromkeys([*BASELINES, *stored]) if stored.get(name)]
-    return {name: read_row(BASELINES.get(name, name), stored[name]) for name in scored}
+    scored_names = [name for name in dict.fromkeys([*BASELINES, *stored]) if stored.get(name)]
+    return {name: read_row(BASELINES.get(name, name), stored[name]) for name in scored_names}
 
 
 def read_results(
     record: Mapping[str, Any], metrics: Mapping[str, bool], outputs: Sequence[OutputSpec], patients: Iterable[str]
 ) -> Results[Row]:
-    """Return the results of a run or an evaluation: the row ``model`` and, if there is that second answer, ``live``.
+    """Return the results of a run or an evaluation: the row ``model``, and ``live`` if there are causal predictions.
 
     Args:
         record: ``run.json`` or ``summary.json``.
@@ -267,12 +269,12 @@ def read_results(
     rows = [read_row("model", record.get("results") or {}, record.get("intervals"))]
     if record.get("live"):
         rows.append(read_row("live", record["live"]))
-    of_cases = list(patients)
+    patient_ids = list(patients)
     return Results(
         rows=rows,
         baselines=read_baselines(record),
         metrics=metrics,
         outputs=outputs,
-        cases=len(of_cases),
-        patients=len(set(of_cases)),
+        cases=len(patient_ids),
+        patients=len(set(patient_ids)),
     )

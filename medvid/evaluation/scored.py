@@ -1,4 +1,4 @@
-"""What reports get of scored cases: medvid's own, and those of plugins through the hook ``medvid_scored``."""
+"""The result of scoring, as passed to medvid's reports and to plugins through the hook ``medvid_scored``."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -18,22 +18,22 @@ from medvid_core.runs.stored import StoredRun
 
 @dataclass(frozen=True, kw_only=True)
 class Scored:
-    """A model that was scored, at the end of its training or by ``evaluate``.
+    """A model with its scored cases, at the end of training or of ``evaluate``.
 
     Attributes:
-        folder: where to write; ``cases.csv`` and the other tables are there.
+        folder: the output folder, which already holds ``cases.csv`` and the other tables.
         trained: whether this ends a training run.
         record: see `StoredRun.record`.
-        model: in evaluation mode.
+        model: the model, in evaluation mode.
         cases: the cases, including those that could not be read.
         rows: each case's row of ``cases.csv``, with the predictions.
         scorer: outputs, metrics and settings, and a way to predict again.
         metrics: name → whether higher is better.
-        columns: by name, each case's value in the columns by which the result is broken down.
-        progress: shows lines and bars.
-        among: after training, the cases of all parts, in the form of ``cases``.
+        columns: the subgroup columns, as column name → the value of each case.
+        progress: prints messages and progress bars.
+        among: after training, the cases of all splits, prepared like ``cases``.
         run: after training, the run; ``run.update`` adds to its record.
-        rows_alone: after training, the rows of some of the cases when each frame is shown alone.
+        rows_alone: after training, the rows of some cases when each frame is predicted without temporal context.
         prepare_again: takes a case, a function that changes a video, and a cache folder. It changes the case's raw
             videos and preprocesses them, or raises a `DataError`. It is None except after training with a preprocessor
             in a single process.

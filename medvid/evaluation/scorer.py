@@ -1,4 +1,4 @@
-"""Score a model on the answers that ``predict`` would give."""
+"""Score a model on the same predictions that ``predict`` would give."""
 
 import math
 import operator
@@ -10,7 +10,7 @@ from functools import partial
 from torch import Tensor, nn
 
 from medvid.cohort.parts import find_classes, list_classes
-from medvid.evaluation.mapping.match import Matched
+from medvid.evaluation.mapping.match import DatasetMapping
 from medvid.evaluation.metric_choice import metric_names
 from medvid.evaluation.on_device import DeviceFrameScorer
 from medvid.prediction.abilities import LIVE, SINGLE_FRAMES, Abilities, find_abilities
@@ -38,28 +38,38 @@ from medvid_core.tasks import masks_of, without_masks
 from medvid_core.tasks.scored_case import ScoredCase
 
 PIXELS = 2**20
-"""Pixels of the frames that thread-safe metrics get together. Any other metric may compare neighbouring frames."""
+"""Pixels per chunk of frames for thread-safe metrics. Others get longer chunks: they may compare adjacent frames."""
 
 
 @dataclass(frozen=True)
 class Scorer(PlainScorer):
-    """Everything needed to score a model on cases, except the model and the cases. ``on_masks`` sees each block."""
+    """Everything needed to score a model on cases, except the model and the cases.
+
+    Attributes:
+        settings: the ``evaluate`` settings.
+        pointing: derives prompts from annotations; None if the model is not prompted.
+        watch: progress callback, called with the current frame and the number of frames.
+        matching: maps the model's classes to the data's; None if they are the same.
+        on_masks: called with each block of predicted masks.
+        abilities: the cached capabilities of the model; see `prepare_for`.
+        run_network: calls the network on a batch, possibly through a cache.
+    """
 
     settings: EvaluateConfig
     pointing: Pointing | None = None
     watch: Callable[[int, int], None] = lambda frame, frames: None
-    matching: Matched | None = None
+    matching: DatasetMapping | None = None
     on_masks: Callable[[Case, FrameBlock], None] = lambda case, block: None
     abilities: Abilities | None = None
     run_network: RunNetwork = operator.call
 
     @property
     def windows(self) -> Windows:
-        """How cases are read."""
+        """The reader that cuts cases into windows of frames."""
         return Windows(self.clips, self.settings.batch_size, self.device, self.watch, run_network=self.run_network)
 
     def prepare_for(self, model: nn.Module) -> Scorer:
-        """Return a scorer that holds what the model can do."""
+        """Return a copy of the scorer with the model's capabilities cached."""
         return replace(self, abilities=find_abilities(model))
 
     def score(self, model: nn.Module, case: Case) -> CaseRow:
@@ -70,12 +80,13 @@ class Scorer(PlainScorer):
             blocks = TrackedBlocks(self.segment(model, case))
             self._add_masks(row, self._tally(case, blocks, len(self.masks.mask_classes)))
             adaptation = blocks.adaptation
-            row |= blocks.quality.columns if blocks.quality else {}
+            if blocks.quality:
+                row |= blocks.quality.columns
         elif not case.clips:
             adaptation = choose_adaptation(self._get_abilities(model).info, case, self.windows)
         if adaptation and adaptation.steps:
             row["adapted"] = adaptation.summary
-        row.classes = find_classes(case, self.outputs) | _classes_in(row, self.masks)
+        row.classes = find_classes(case, self.outputs) | _find_mask_classes(row, self.masks)
         if self.others:
             self._add_answers(row, case, self.predict(model, case, adaptation))
         return row
@@ -96,54 +107,58 @@ class Scorer(PlainScorer):
         return problems(rows) + unread
 
     def prompts(self, case: Case) -> Prompts | None:
-        """Return the model's prompts: none, or those from the annotation, as `EvaluateConfig.prompt` says.
+        """Return the prompts that `EvaluateConfig.prompt` derives from the annotation, or None without prompting.
 
         Raises:
             DataError: the frame cannot be read.
         """
         if self.pointing is None:
             return None
-        return self.pointing.annotated(self.matching.for_prompts(case) if self.matching else case, self.settings.prompt)
+        return self.pointing.annotated(
+            self.matching.restore_model_classes(case) if self.matching else case, self.settings.prompt
+        )
 
     def segment(self, model: nn.Module, case: Case) -> Iterator[FrameBlock]:
-        """Yield the class probabilities of a case as they come."""
-        own = masks_of(self._predicted)
-        assert own is not None
-        for block in segment_case(self._get_abilities(model), own, case, self.windows, self.prompts(case)):
+        """Yield the class probabilities of a case, block by block."""
+        mask_output = masks_of(self._predicted)
+        assert mask_output is not None
+        for block in segment_case(self._get_abilities(model), mask_output, case, self.windows, self.prompts(case)):
             self.on_masks(case, block)
             detections = {
-                frame: (self._convert({own.name: confidence[None]})[own.name][0], affine)
+                frame: (self._convert({mask_output.name: confidence[None]})[mask_output.name][0], affine)
                 for frame, (confidence, affine) in block.detections.items()
             }
-            probabilities = self._convert({own.name: block.probabilities})[own.name]
+            probabilities = self._convert({mask_output.name: block.probabilities})[mask_output.name]
             yield replace(block, probabilities=probabilities, detections=detections)
 
     def predict(self, model: nn.Module, case: Case, adaptation: Adaptation | None = None) -> ScoredCase:
         """Return the predictions for a case other than masks, with the ground truth."""
-        answering = model if isinstance(model, Answers) else self._get_abilities(model)
+        predictor = model if isinstance(model, Answers) else self._get_abilities(model)
         windows = self.windows.with_adaptation(adaptation)
-        predicted = predict_case(answering, without_masks(self._predicted), case, windows)
+        predicted = predict_case(predictor, without_masks(self._predicted), case, windows)
         return with_truth(case, self.others, self._convert(predicted))
 
     def _get_abilities(self, model: nn.Module) -> Abilities:
         return self.abilities if self.abilities and self.abilities.model is model else find_abilities(model)
 
     def _tally(self, case: Case, blocks: Iterable[FrameBlock], classes: int) -> Tally:
-        """Return the tally of all blocks; if metrics and readers allow it, each is scored while the next is made."""
+        """Accumulate the mask metrics of all blocks. If it is thread-safe, scoring overlaps with prediction."""
         prompts = self.prompts(case)
-        is_safe = all(map(thread_safe, self._mask_metrics))
-        together = PIXELS if is_safe else limits.FRAME_PIXELS
-        pointed_at = prompts.frames if prompts else ()
+        is_thread_safe = all(map(thread_safe, self._mask_metrics))
+        chunk_pixels = PIXELS if is_thread_safe else limits.FRAME_PIXELS
+        prompted_frames = prompts.frames if prompts else ()
         scorer_class = FrameScorer
         if self.device.type == "cuda":
             scorer_class = DeviceFrameScorer
-            together = VALUES_AT_ONCE // classes // (4 if is_safe else 1)  # several threads may score at once
-        frames = scorer_class(case, self._mask_metrics, classes, self.settings.at, pointed_at, together)
+            chunk_pixels = (
+                VALUES_AT_ONCE // classes // (4 if is_thread_safe else 1)
+            )  # several threads may score at once
+        frame_scorer = scorer_class(case, self._mask_metrics, classes, self.settings.at, prompted_frames, chunk_pixels)
 
         def score(block: FrameBlock) -> Tally:
-            return Tally.of(classes, list(while_wanted(frames.score(block))))
+            return Tally.of(classes, list(while_wanted(frame_scorer.score(block))))
 
-        tallies = map_behind(score, blocks) if is_safe and has_safe_readers(case) else list(map(score, blocks))
+        tallies = map_behind(score, blocks) if is_thread_safe and has_safe_readers(case) else list(map(score, blocks))
         return Tally.of(classes, tallies)
 
     @property
@@ -154,44 +169,51 @@ class Scorer(PlainScorer):
         return self.matching.convert(predicted) if self.matching else predicted
 
 
-def _classes_in(row: CaseRow, masks: OutputSpec | None) -> set[str]:
+def _find_mask_classes(row: CaseRow, masks: OutputSpec | None) -> set[str]:
     """Return the classes that occur in the masks of a case, as ``output: class``."""
     if masks is None or row.holding is None:
         return set()
     return {f"{masks.name}: {name}" for name, frames in zip(masks.mask_classes, row.holding, strict=True) if frames}
 
 
-def unseen_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> list[str]:
+def list_unseen_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> list[str]:
     """Return the classes that occur in no scored case, as ``output: class``: metrics leave them out."""
-    seen = {name for row in rows if row["scored_frames"] for name in row.classes}
-    return [name for name in list_classes(outputs) if name not in seen]
+    present_classes = {name for row in rows if row["scored_frames"] for name in row.classes}
+    return [name for name in list_classes(outputs) if name not in present_classes]
 
 
 def without_further_metrics(scorer: Scorer, names: Sequence[str]) -> Scorer:
     """Return the scorer without the slow metrics that ``auto`` added for the data: for validation and baselines."""
-    usual = metric_names(names, scorer.outputs)  # the data may have put another one before these
-    return replace(scorer, metrics=scorer.metrics[: len(usual) + (scorer.metrics[0].name not in usual)])
+    default_names = metric_names(names, scorer.outputs)
+    num_metrics = len(default_names)
+    if scorer.metrics[0].name not in default_names:  # `choose_first_metric` has put another metric first
+        num_metrics += 1
+    return replace(scorer, metrics=scorer.metrics[:num_metrics])
 
 
 def score_live(rows: Sequence[CaseRow], scorer: Scorer) -> dict[str, dict[str, float]]:
-    """Return the entry ``live`` of a record; empty if the model gives no such answers."""
-    return {"live": scores} if (scores := _score_answers(rows, scorer, LIVE)) else {}
+    """Return the record's entry ``live``, the scores of causal predictions; empty if the model makes none."""
+    scores = _score_alternative_predictions(rows, scorer, LIVE)
+    return {"live": scores} if scores else {}
 
 
 def score_single_frames(rows: Sequence[CaseRow], scorer: Scorer) -> dict[str, dict[str, float]]:
-    """Return the baseline ``single-frames`` by its name; empty if the model gives no such answers."""
-    return {"single-frames": scores} if (scores := _score_answers(rows, scorer, SINGLE_FRAMES)) else {}
+    """Return the baseline ``single-frames`` by its name; empty if the model makes no such predictions."""
+    scores = _score_alternative_predictions(rows, scorer, SINGLE_FRAMES)
+    return {"single-frames": scores} if scores else {}
 
 
-def _score_answers(rows: Sequence[CaseRow], scorer: Scorer, suffix: str) -> dict[str, float]:
-    """Return the metrics of those outputs for which every scored case has an answer with this suffix."""
+def _score_alternative_predictions(rows: Sequence[CaseRow], scorer: Scorer, suffix: str) -> dict[str, float]:
+    """Score the predictions stored under ``<output><suffix>``, for the outputs that have them in every scored case."""
     cases = [row.scored for row in rows if row["scored_frames"] and row.scored is not None]
     names = {output.name for output in scorer.others if all(output.name + suffix in case.predicted for case in cases)}
     if not cases or not names:
         return {}
-    exchanged = [CaseRow(scored_frames=1) for _ in cases]
-    for row, case in zip(exchanged, cases, strict=True):
-        answers = {name: case.predicted[name + suffix] for name in names}
-        row.scored = replace(case, predicted={**case.predicted, **answers})
+    alternative_rows = [CaseRow(scored_frames=1) for _ in cases]
+    for row, case in zip(alternative_rows, cases, strict=True):
+        predictions = {name: case.predicted[name + suffix] for name in names}
+        row.scored = replace(case, predicted={**case.predicted, **predictions})
     metrics = [metric for metric in scorer.metrics if isinstance(metric, CaseMetric)]
-    return summarise(exchanged, [metric for metric in metrics if all(each.name in names for each in metric.outputs)])
+    return summarise(
+        alternative_rows, [metric for metric in metrics if all(output.name in names for output in metric.outputs)]
+    )

@@ -1,4 +1,8 @@
-"""Choose the cases that an evaluation scores, and leave out those that the model has learnt from."""
+"""Choose the cases that an evaluation scores, and prevent leakage by excluding patients that the model has seen.
+
+A patient counts as seen if the model, or the model that its initial weights came from, was trained or validated on
+any of their recordings.
+"""
 
 import dataclasses
 import os
@@ -26,7 +30,7 @@ from medvid_core.tasks import masks_of
 
 
 class OwnCasesError(DataError):
-    """The data are those of the model's training, and it has learnt from every case."""
+    """The data are the model's training data, and it was trained or validated on every case."""
 
 
 @dataclass(frozen=True)
@@ -34,154 +38,173 @@ class Selection:
     """The cases to score.
 
     Attributes:
-        part: ``train``, ``val``, ``test`` or ``all``.
-        cases: the cases.
-        parts: case id → part of the run that its recording is in, for the run's own recordings.
-        learnt: ids of the cases that the run trained or validated on, or whose patients it saw in other cases.
-        notes: what a reader of the result should know.
-        own: whether these are the data that the model was trained with, wherever they lie.
-        left_out: ids of the cases that are not scored, because the model has learnt from their patients.
+        split: the split that is scored: ``train``, ``val``, ``test`` or ``all``.
+        cases: the selected cases.
+        split_by_case: case id → the split of the run that contains its recording, for recordings that the run used.
+        seen_ids: ids of the selected cases whose recordings or patients the run was trained or validated on.
+        notes: notes and warnings for the reader of the result.
+        is_training_data: whether this is the data set that the model was trained with, even if it has been moved.
+        excluded_ids: ids of the cases that are excluded because the model has seen their patients.
     """
 
-    part: str
+    split: str
     cases: list[Case]
-    parts: Mapping[str, str] = field(default_factory=dict)
-    learnt: Sequence[str] = ()
+    split_by_case: Mapping[str, str] = field(default_factory=dict)
+    seen_ids: Sequence[str] = ()
     notes: Sequence[Note] = ()
-    own: bool = False
-    left_out: Sequence[str] = ()
+    is_training_data: bool = False
+    excluded_ids: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
 class _Known:
-    """What the runs of a model know about some cases.
+    """The overlap between some cases and the data of a model's runs.
 
     Attributes:
-        recorded: part → ids of the run's own cases.
-        names: case id → the run's own case that holds the same recording.
-        own: whether these are the data the model was trained with, wherever they lie.
-        notes: why this is uncertain.
-        patients: whom the runs or their initial weights have learnt from.
-        unlabelled: whom they have seen without labels.
+        run_splits: split → ids of the run's cases.
+        run_case_ids: case id → the id of the run's case with the same recording.
+        is_training_data: whether this is the data set that the model was trained with, even if it has been moved.
+        notes: reasons why the matching may be wrong.
+        patients: the cases of patients that the runs or their initial weights were trained on.
+        unlabelled: the cases of patients that they have seen only without labels.
     """
 
-    recorded: Mapping[str, Sequence[str]]
-    names: Mapping[str, str]
-    own: bool
+    run_splits: Mapping[str, Sequence[str]]
+    run_case_ids: Mapping[str, str]
+    is_training_data: bool
     notes: Sequence[Note]
     patients: Recognition
     unlabelled: Recognition
 
     @property
-    def parts(self) -> dict[str, str]:
-        """Return, by case id, the part that the recording is in."""
-        part_of = {name: part for part, names in self.recorded.items() for name in names}
-        return {case_id: part_of[name] for case_id, name in self.names.items() if name in part_of}
+    def split_by_case(self) -> dict[str, str]:
+        """Case id → the split of the run that contains its recording."""
+        split_by_run_id = {run_id: split for split, run_ids in self.run_splits.items() for run_id in run_ids}
+        return {
+            case_id: split_by_run_id[run_id]
+            for case_id, run_id in self.run_case_ids.items()
+            if run_id in split_by_run_id
+        }
 
     def find_learnt(self, cases: Sequence[Case]) -> set[str]:
-        """Return the ids of all cases, of a whole data set, whose patients the model has learnt from, or may have."""
-        learnt = self.patients.suspected.union(name for name, part in self.parts.items() if part != "test")
-        patients = {case.group_id for case in cases if case.case_id in learnt}
+        """Return the ids of all cases of a data set whose patients the model has seen, or may have seen."""
+        seen_ids = self.patients.suspected.union(
+            case_id for case_id, split in self.split_by_case.items() if split != "test"
+        )
+        patients = {case.group_id for case in cases if case.case_id in seen_ids}
         return {case.case_id for case in cases if case.group_id in patients}
 
 
 def select_cases(
     composed: ResolvedConfig, loaded: Loaded, index: Index, split: str | None, settings: Sequence[str]
 ) -> Selection:
-    """Choose the cases to score: of the run's own data the test part; of other data all, or their test cases.
+    """Choose the cases to score: by default the test split, or all cases of external data that define none.
 
-    Cases whose patients the model has learnt from are left out. They stay, and mark the result, with
-    ``split.keep_shared``, or if the user asks for ``train``, ``val`` or ``all`` of the run's own data.
+    Cases of patients that the model has seen are excluded. With ``split.keep_shared``, or if the user requests
+    ``train``, ``val`` or ``all`` of the training data, they are kept and the result is flagged as optimistic.
 
     Args:
-        composed: the configuration of the evaluation.
-        loaded: the model; the folder of its run says what it was trained with.
-        index: the data.
-        split: ``train``, ``val``, ``test`` or ``all``; None to choose.
-        settings: what the user set.
+        composed: the resolved config of the evaluation.
+        loaded: the model. The folder of its run records what it was trained with.
+        index: the data set.
+        split: ``train``, ``val``, ``test`` or ``all``; None for the default.
+        settings: the user's ``key=value`` overrides.
 
     Raises:
-        ConfigError: a setting for a division that is not made here. DataError: no such case, or a damaged record.
-        NamesakesError: only their ids say that the model has learnt from some of the cases.
+        ConfigError: a ``split.*`` setting was given for the training data, whose splits are fixed.
+        DataError: no case is left to score, or the run's record is damaged.
+        NamesakesError: some patient ids equal those of training, but nothing confirms that they are the same people.
     """
     cases = index.cases
-    known = _recognise_cases(composed, loaded, cases, settings)
-    notes = list(known.notes)
+    overlap = _recognise_cases(composed, loaded, cases, settings)
+    notes = list(overlap.notes)
     if loaded.runs:
         notes.insert(0, f"the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}")
-    keeps_learnt = composed.config.split.keep_shared
-    if known.own:
+    keeps_seen = composed.config.split.keep_shared
+    if overlap.is_training_data:
         if any(key.startswith("split.") for key in parse_overrides(settings).keys() - {"split.keep_shared", SAME_IDS}):
             raise ConfigError("split.* cannot be set here: the cases are divided as when the model was trained.")
-        part = split or "test"
-        parts = known.parts
-        found = [case for case in cases if part in ("all", parts.get(case.case_id))]
-        notes += _describe_changed_part(known, cases, part)
-        keeps_learnt = composed.config.split.allows_shared or part != "test"
-        if not found and split == "test" and loaded.runs:
-            raise _explain_nothing_left(loaded, is_own=True)
-        if not found and split is None:  # nothing of the run's test is there, but new patients may be
-            part = "all"
-            found = list(cases)
-            keeps_learnt = False
+        scored_split = split or "test"
+        split_by_case = overlap.split_by_case
+        selected = [case for case in cases if scored_split in ("all", split_by_case.get(case.case_id))]
+        notes += _describe_changed_split(overlap, cases, scored_split)
+        keeps_seen = composed.config.split.allows_shared or scored_split != "test"
+        if not selected and split == "test" and loaded.runs:
+            raise _create_no_cases_error(loaded, is_training_data=True)
+        if not selected and split is None:  # nothing of the run's test is there, but new patients may be
+            scored_split = "all"
+            selected = list(cases)
+            keeps_seen = False
     else:
-        part = split or ("test" if any(case.split == "test" for case in cases) else "all")
-        found = list(cases) if part == "all" else _divide_other_data(composed, index, settings)[part]
-    of_learnt_patients = known.find_learnt(cases)
-    learnt = [case.case_id for case in found if case.case_id in of_learnt_patients]
-    if learnt and known.own and part == "test" and _has_unchanged_data(loaded, index):
-        keeps_learnt = True  # the run keeps its test, even if its release did not notice that a patient is shared
-    if not keeps_learnt:
-        known.patients.refuse_namesakes(found, f"{loaded.home} has learnt from")
-    left_out = [] if keeps_learnt else learnt
-    if left_out:
-        if len(left_out) == len(found):
-            raise _explain_nothing_left(loaded, known.own)
-        found = [case for case in found if case.case_id not in of_learnt_patients]
-        notes.append(
-            f"{len(left_out)} case(s) are left out, as the model has learnt from them or from their patients: "
-            f"{few(left_out)}. To score them too, set split.keep_shared=true"
+        scored_split = split or ("test" if any(case.split == "test" for case in cases) else "all")
+        selected = (
+            list(cases) if scored_split == "all" else _split_external_data(composed, index, settings)[scored_split]
         )
-    if not found:
-        raise DataError("\n".join([f"The data set has no {part} cases. Choose another --split.", *map(str, notes)]))
+
+    ids_of_seen_patients = overlap.find_learnt(cases)
+    seen_ids = [case.case_id for case in selected if case.case_id in ids_of_seen_patients]
+    if seen_ids and overlap.is_training_data and scored_split == "test" and _has_unchanged_data(loaded, index):
+        keeps_seen = True  # the run keeps its test, even if its release did not notice that a patient is shared
+    if not keeps_seen:
+        overlap.patients.refuse_namesakes(selected, f"{loaded.home} has learnt from")
+    excluded_ids = [] if keeps_seen else seen_ids
+    if excluded_ids:
+        if len(excluded_ids) == len(selected):
+            raise _create_no_cases_error(loaded, overlap.is_training_data)
+        selected = [case for case in selected if case.case_id not in ids_of_seen_patients]
+        notes.append(
+            f"{len(excluded_ids)} case(s) are left out, as the model has learnt from them or from their patients: "
+            f"{few(excluded_ids)}. To score them too, set split.keep_shared=true"
+        )
+    if not selected:
+        raise DataError(
+            "\n".join([f"The data set has no {scored_split} cases. Choose another --split.", *map(str, notes)])
+        )
+
     if masks_of(describe(loaded.model).outputs) is not None:
-        found = _keep_scored_masks(found, scores_drawn_only(cases, composed.config.evaluate.model_labelled), notes)
-    if learnt := [case.case_id for case in found if case.case_id in of_learnt_patients]:
+        selected = _keep_scored_masks(
+            selected, scores_drawn_only(cases, composed.config.evaluate.model_labelled), notes
+        )
+    if seen_ids := [case.case_id for case in selected if case.case_id in ids_of_seen_patients]:
         note = (
-            f"the model was trained or validated on {len(learnt)} of these cases, on copies of them, or on patients "
-            f"with their ids: {few(learnt)}. The result is too optimistic"
+            f"the model was trained or validated on {len(seen_ids)} of these cases, on copies of them, or on patients "
+            f"with their ids: {few(seen_ids)}. The result is too optimistic"
         )
         notes.append(Flaw.LEARNT_BEFORE.mark(note))
-    glimpsed = known.unlabelled.suspected - of_learnt_patients
-    if unlabelled := [case.case_id for case in found if case.case_id in glimpsed]:
+    ids_seen_unlabelled = overlap.unlabelled.suspected - ids_of_seen_patients
+    if unlabelled_ids := [case.case_id for case in selected if case.case_id in ids_seen_unlabelled]:
         note = (
-            f"the model has seen the patients of {len(unlabelled)} case(s) in training, but without labels: "
-            f"{few(unlabelled)}. The result holds for these videos, and may be too optimistic for new patients"
+            f"the model has seen the patients of {len(unlabelled_ids)} case(s) in training, but without labels: "
+            f"{few(unlabelled_ids)}. The result holds for these videos, and may be too optimistic for new patients"
         )
-        if not known.unlabelled.namesakes.isdisjoint(unlabelled):
+        if not overlap.unlabelled.namesakes.isdisjoint(unlabelled_ids):
             note += f". If other people merely have the same ids, set {SAME_IDS}=false"
         notes.append(Flaw.SEEN_UNLABELLED.mark(note))
-    return Selection(part, found, known.parts, learnt, notes, known.own, left_out)
+    return Selection(
+        scored_split, selected, overlap.split_by_case, seen_ids, notes, overlap.is_training_data, excluded_ids
+    )
 
 
-def refuse_future_namesakes(training: ResolvedConfig, composed: ResolvedConfig, index: Index) -> None:
+def check_patient_id_collisions(training: ResolvedConfig, composed: ResolvedConfig, index: Index) -> None:
     """Raise now the `NamesakesError` that `select_cases` may raise for these data after a training."""
     config = composed.config
     if config.split.same_ids is not None or config.split.keep_shared:
         return
     memory = Memory.of(index_data(training).cases)
-    own = recognise_patients(memory, index.cases, memory.cases, is_same_place=False, same_ids=None)
-    inherited = Lineage.of_start(training.weights_file, training.config.data_root).recognise(index.cases, config)
-    tested = [case for case in index.cases if case.split == "test"] or index.cases
-    Recognition.join([own, inherited]).refuse_namesakes(tested, "the models learn from")
+    from_training = recognise_patients(memory, index.cases, memory.cases, is_same_place=False, same_ids=None)
+    from_initial_weights = Lineage.of_start(training.weights_file, training.config.data_root).recognise(
+        index.cases, config
+    )
+    test_cases = [case for case in index.cases if case.split == "test"] or index.cases
+    Recognition.join([from_training, from_initial_weights]).refuse_namesakes(test_cases, "the models learn from")
 
 
-def _explain_nothing_left(loaded: Loaded, is_own: bool) -> DataError:
+def _create_no_cases_error(loaded: Loaded, is_training_data: bool) -> DataError:
     elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
-    return (OwnCasesError if is_own else DataError)(
+    return (OwnCasesError if is_training_data else DataError)(
         f"{loaded.home} was trained or validated on every one of these recordings, on copies of them, or on their "
         f"patients: the result would be too optimistic.{elsewhere} Score other data (--data), or these anyway "
-        f"({'--split all' if is_own else 'split.keep_shared=true'})."
+        f"({'--split all' if is_training_data else 'split.keep_shared=true'})."
     )
 
 
@@ -191,15 +214,18 @@ def _has_unchanged_data(loaded: Loaded, index: Index) -> bool:
     return bool(dataset.get("fingerprint") == fingerprint(index))
 
 
-def _keep_scored_masks(cases: list[Case], drawn_only: bool, notes: list[Note]) -> list[Case]:
-    """Return the cases with the masks that are scored, and add notes on those that are model-labelled."""
-    notes += mask_notes(cases, drawn_only, how="")
-    if not drawn_only:
-        notes += [MODEL_LABELLED_NOTE] * any(case.model_labelled for case in cases)
+def _keep_scored_masks(cases: list[Case], is_manual_only: bool, notes: list[Note]) -> list[Case]:
+    """Return the cases with the masks to score, and append notes on model-labelled masks to ``notes``."""
+    notes += mask_notes(cases, is_manual_only, how="")
+    if not is_manual_only:
+        if any(case.model_labelled for case in cases):
+            notes.append(MODEL_LABELLED_NOTE)
         return cases
-    if undrawn := [case.case_id for case in cases if case.only_model_labelled]:
-        notes.append(f"{len(undrawn)} case(s) without a drawn mask are left out: {few(undrawn)}")
-    if len(undrawn) == len(cases):
+    if pseudo_labelled_ids := [case.case_id for case in cases if case.only_model_labelled]:
+        notes.append(
+            f"{len(pseudo_labelled_ids)} case(s) without a drawn mask are left out: {few(pseudo_labelled_ids)}"
+        )
+    if len(pseudo_labelled_ids) == len(cases):
         raise DataError(
             f"None of these {len(cases)} case(s) has a drawn mask. Choose another --split, or {SCORE_THEM}."
         )
@@ -209,15 +235,15 @@ def _keep_scored_masks(cases: list[Case], drawn_only: bool, notes: list[Note]) -
 def _recognise_cases(
     composed: ResolvedConfig, loaded: Loaded, cases: Sequence[Case], settings: Sequence[str]
 ) -> _Known:
-    """Ask the runs of a model what they know of some cases."""
+    """Match cases against the recordings and patients that a model's runs have recorded."""
     run = StoredRun.of_model(loaded.file)
-    runs = [StoredRun(each) for each in loaded.runs] or [run]
-    memories = [Memory.from_dict(data) for each in runs if (data := read_identities(each))]
-    recorded = parts_of(loaded) if loaded.runs else run.splits
-    in_parts = {name for names in recorded.values() for name in names}
-    unlabelled = {name for each in runs for name in read_unlabelled(each)}
+    runs = [StoredRun(folder) for folder in loaded.runs] or [run]
+    memories = [Memory.from_dict(identities) for identities in map(read_identities, runs) if identities]
+    run_splits = parts_of(loaded) if loaded.runs else run.splits
+    ids_in_splits = {name for run_case_ids in run_splits.values() for name in run_case_ids}
+    unlabelled = {name for source_run in runs for name in read_unlabelled(source_run)}
     if unlabelled:  # cases with other labels than masks are listed among the training cases
-        recorded = {**recorded, "train": [name for name in recorded["train"] if name not in unlabelled]}
+        run_splits = {**run_splits, "train": [name for name in run_splits["train"] if name not in unlabelled]}
 
     names: dict[str, str] = {}
     for memory in memories:
@@ -226,33 +252,36 @@ def _recognise_cases(
         if names.get(name) != name and names.get(name) in names:
             del names[name]
     config = composed.config
-    at_home = _is_same_place(composed, runs[0])
-    # The answer that a run has stored is about its initial weights and its unlabelled videos, not about itself.
+    is_same_location = _is_same_location(composed, runs[0])
+    # A run's stored split.same_ids refers to its initial weights and unlabelled videos, so only an override counts.
     same_ids = config.split.same_ids if SAME_IDS in parse_overrides(settings) else None
-    trained = [name for part in ("train", "val") for name in recorded.get(part, ())]
-    patients = Recognition.join([recognise_patients(memory, cases, trained, at_home, same_ids) for memory in memories])
+    trained = [name for split in ("train", "val") for name in run_splits.get(split, ())]
+    patients = Recognition.join(
+        [recognise_patients(memory, cases, trained, is_same_location, same_ids) for memory in memories]
+    )
     if patients.is_replaced and not same_ids:
-        if same_ids is None and not config.split.keep_shared and any(case.case_id in in_parts for case in cases):
-            raise _explain_replaced_data(loaded)
-        at_home = same_ids is None
-    if at_home:
-        names = {case.case_id: case.case_id for case in cases if case.case_id in in_parts} | names
-    maybe_foreign = unlabelled - in_parts  # unlabelled videos may be of another data set
-    recognised = sum(name not in maybe_foreign for name in names.values())
+        if same_ids is None and not config.split.keep_shared and any(case.case_id in ids_in_splits for case in cases):
+            raise _create_replaced_data_error(loaded)
+        is_same_location = same_ids is None
+    if is_same_location:
+        names = {case.case_id: case.case_id for case in cases if case.case_id in ids_in_splits} | names
+    maybe_foreign = unlabelled - ids_in_splits  # unlabelled videos may be of another data set
+    num_recognised = sum(name not in maybe_foreign for name in names.values())
 
     lineage = Lineage.inherited_by(runs)
-    with_unlabelled = Lineage.join([lineage, *(Lineage.of_run(each) for each in runs if read_unlabelled(each))])
+    unlabelled_lineages = [Lineage.of_run(source_run) for source_run in runs if read_unlabelled(source_run)]
+    with_unlabelled = Lineage.join([lineage, *unlabelled_lineages])
     return _Known(
-        recorded=recorded,
-        names=names,
-        own=bool(names) if at_home else recognised > len(cases) / 2,
-        notes=[*_list_doubts(memories, cases, at_home), *lineage.describe_gaps(cases)],
+        run_splits=run_splits,
+        run_case_ids=names,
+        is_training_data=bool(names) if is_same_location else num_recognised > len(cases) / 2,
+        notes=[*_describe_uncertain_matches(memories, cases, is_same_location), *lineage.describe_gaps(cases)],
         patients=Recognition.join([patients, lineage.recognise(cases, config)]),
         unlabelled=with_unlabelled.without_labels.recognise(cases, config),
     )
 
 
-def _explain_replaced_data(loaded: Loaded) -> NamesakesError:
+def _create_replaced_data_error(loaded: Loaded) -> NamesakesError:
     return NamesakesError(
         f"These cases have the same ids and the same folder as those of {loaded.home}, but none shows one of its "
         f"recordings. If they are of other patients, set {SAME_IDS}=false to score them all. If you have edited the "
@@ -260,43 +289,52 @@ def _explain_replaced_data(loaded: Loaded) -> NamesakesError:
     )
 
 
-def _list_doubts(memories: Sequence[Memory], cases: Sequence[Case], at_home: bool) -> Iterator[Note]:
-    """Yield why cases may not be recognised rightly."""
-    if at_home and (changed := sorted({name for memory in memories for name in memory.changed(cases)})):
+def _describe_uncertain_matches(
+    memories: Sequence[Memory], cases: Sequence[Case], is_same_location: bool
+) -> Iterator[Note]:
+    """Yield notes on why cases may be matched wrongly with those of training."""
+    if is_same_location and (changed := sorted({name for memory in memories for name in memory.changed(cases)})):
         yield f"{len(changed)} recording(s) have changed since, and are known by name: {few(changed)}"
-    if not at_home and not memories:
+    if not is_same_location and not memories:
         note = "there is no record of the recordings the model was trained on: these may be among them"
         yield Flaw.UNKNOWN_PATIENTS.mark(note)
-    yield from dict.fromkeys(Flaw.UNKNOWN_PATIENTS.mark(note) for each in memories for note in each.key_notes(cases))
+    yield from dict.fromkeys(
+        Flaw.UNKNOWN_PATIENTS.mark(note) for memory in memories for note in memory.key_notes(cases)
+    )
 
 
-def _is_same_place(composed: ResolvedConfig, run: StoredRun) -> bool:
-    """Whether a run names the same data set at the same place."""
+def _is_same_location(composed: ResolvedConfig, run: StoredRun) -> bool:
+    """Return whether a run's config names the same data set at the same path."""
     if run.config_file is None:
         return False
-    written = read_config_file(run.config_file)
+    run_settings = read_config_file(run.config_file)
     config = composed.config
-    seed = getattr(config.dataset.config, "seed", None)  # a different seed draws different cases under the same names
-    there, here = (os.path.realpath(root) if root else "" for root in (written.get("dataset.root"), config.data_root))
-    return (written.get("dataset.name"), written.get("dataset.seed", seed), there) == (config.dataset.name, seed, here)
+    seed = getattr(config.dataset.config, "seed", None)  # another seed generates other cases under the same names
+    run_root = run_settings.get("dataset.root")
+    run_path = os.path.realpath(run_root) if run_root else ""
+    current_path = os.path.realpath(config.data_root) if config.data_root else ""
+    run_dataset = (run_settings.get("dataset.name"), run_settings.get("dataset.seed", seed), run_path)
+    return run_dataset == (config.dataset.name, seed, current_path)
 
 
-def _describe_changed_part(known: _Known, cases: Sequence[Case], part: str) -> Iterator[str]:
-    """Yield notes on the cases of a run's part that are gone, and on those that are new."""
-    present = set(known.names.values())
-    expected = [name for key in PARTS if part in ("all", key) for name in known.recorded[key]]
-    if gone := [name for name in expected if name not in present]:
-        which = "" if part == "all" else f"{part} "
-        yield f"{len(gone)} {which}case(s) of the run are no longer there: {few(gone)}"
-    parts = known.parts
-    if part != "all" and (new := [case.case_id for case in cases if case.case_id not in parts]):
-        yield f"{len(new)} case(s) are in no part of the run and left out (not by --split all): {few(new)}"
+def _describe_changed_split(overlap: _Known, cases: Sequence[Case], split: str) -> Iterator[str]:
+    """Yield notes on the cases that are missing from a run's split, and on cases that are new since the run."""
+    present = set(overlap.run_case_ids.values())
+    expected = [name for key in PARTS if split in ("all", key) for name in overlap.run_splits[key]]
+    if missing_ids := [name for name in expected if name not in present]:
+        split_prefix = "" if split == "all" else f"{split} "
+        yield f"{len(missing_ids)} {split_prefix}case(s) of the run are no longer there: {few(missing_ids)}"
+    split_by_case = overlap.split_by_case
+    if split != "all" and (new_ids := [case.case_id for case in cases if case.case_id not in split_by_case]):
+        yield f"{len(new_ids)} case(s) are in no part of the run and left out (not by --split all): {few(new_ids)}"
 
 
-def _divide_other_data(composed: ResolvedConfig, index: Index, settings: Sequence[str]) -> Mapping[str, list[Case]]:
-    """Divide data that a model was not trained with, as a training on these data would."""
-    division = composed.config.split
+def _split_external_data(composed: ResolvedConfig, index: Index, settings: Sequence[str]) -> Mapping[str, list[Case]]:
+    """Split an external data set in the same way as a training on it would."""
+    split_config = composed.config.split
     if not parse_overrides(settings).keys() & {"split.file", "split.fold"}:  # the run's are for its own data
-        division = dataclasses.replace(division, file=None, fold=None)
+        split_config = dataclasses.replace(split_config, file=None, fold=None)
     contents = {} if fixes_parts(index.cases) else scan_contents(index.cases, index.outputs)
-    return split_cases(index.cases, division, False, index.outputs, contents, composed.config.evaluate.model_labelled)
+    return split_cases(
+        index.cases, split_config, False, index.outputs, contents, composed.config.evaluate.model_labelled
+    )

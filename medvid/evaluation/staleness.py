@@ -1,4 +1,4 @@
-"""Decide whether a stored result still holds, for resuming, ``cv``, ``compare`` and ``--test-data``.
+"""Check whether a stored result is still valid, for resuming, ``cv``, ``compare`` and ``--test-data``.
 
 | result | depends on | after a change, it is |
 | --- | --- | --- |
@@ -89,21 +89,21 @@ class CurrentData:
 
 @dataclass(frozen=True, kw_only=True)
 class Inputs:
-    """What a command would compute a result from today. Whatever is left out here is not compared.
+    """The current inputs of a result, to compare with those that it recorded. Unset fields are not compared.
 
     Attributes:
         settings: values by dotted key.
-        initial_weights: see `PlanAndWeights.begun_from`; empty for random ones.
-        composed: all settings of a run. With them, its code, its settings of scoring, every byte of its videos and
-            its unlabelled videos are compared too.
+        initial_weights: see `PlanAndWeights.begun_from`; empty for random initialisation.
+        composed: the resolved config of a run. If it is given, the run's code, scoring settings, video files (byte
+            by byte) and unlabelled videos are compared too.
         data: the cases.
         splits: the ids of the training, validation and test cases.
-        metrics: those that an evaluation computes, or some of a run's that are given again, by name.
-        outputs: those that an evaluation scores.
-        is_resumed: whether one run is resumed by itself. It may then lose cases, and it scores its test cases anew.
-            The runs of a series are joined with others, so only the annotations of their test cases may change.
-        is_ranked: whether the run's validation chooses among the points of a grid.
-        advice: the sentence that ends a refusal; by default, that for a run of a series.
+        metrics: the names of an evaluation's metrics, or those of a run's metrics that the command gives again.
+        outputs: the outputs that an evaluation scores.
+        is_resumed: whether a single run is resumed. It may then lose cases, and it scores its test cases again.
+            The results of a series (folds or seeds) are pooled, so there only the test annotations may change.
+        is_ranked: whether the run's validation score selects among the points of a grid search.
+        advice: the last sentence of an error message; by default, the advice for a run of a series.
     """
 
     settings: Mapping[str, Any] = field(default_factory=dict)
@@ -119,11 +119,11 @@ class Inputs:
 
 
 def check_result(directory: Path, inputs: Inputs) -> bool:
-    """Return whether the scores in a folder still hold. If they do not, its weights can be scored again.
+    """Return whether the scores in a folder are still valid. If not, the stored weights can be scored again.
 
     Raises:
-        ConfigError: the weights of a run no longer hold, because of a setting, the initial weights or the code.
-            DataError: because of the data. The message names what has changed.
+        ConfigError: the weights themselves are stale, because a setting, the initial weights or the code changed.
+        DataError: the weights are stale because the data changed. Both messages name the change.
     """
     run = StoredRun(directory)
     if not run.is_run:
@@ -135,8 +135,8 @@ def check_result(directory: Path, inputs: Inputs) -> bool:
         raise DataError(f"{directory} {change} {advice}")
     changes = find_changed_code(run, inputs.is_resumed) if inputs.composed else []
     for edit in changes:
-        if edit.kind != "metric" or edit.name == _find_choosing_metric(run, inputs):
-            if inputs.is_resumed and (edit.kind, edit.aspect) == ("network", LAYOUT):  # what it has learnt does not fit
+        if edit.kind != "metric" or edit.name == _find_selection_metric(run, inputs):
+            if inputs.is_resumed and (edit.kind, edit.aspect) == ("network", LAYOUT):  # the weights no longer fit
                 advice = "Undo the change, or start a new run."
             raise ConfigError(f"{directory} {_describe_edit(edit.name)} Now {edit}. {advice}")
     changed_scoring = list_changed_scoring(run, inputs.composed) if inputs.composed and not inputs.is_resumed else {}
@@ -147,47 +147,54 @@ def check_result(directory: Path, inputs: Inputs) -> bool:
 
 
 def list_changed_scoring(run: StoredRun, composed: ResolvedConfig) -> dict[str, Any]:
-    """Return those settings of scoring that are not the run's, with their new values."""
+    """Return the scoring settings that differ from the run's, with their new values."""
     stored = read_settings(run.path)
     settings = composed.settings
     return {key: settings[key] for key in SCORING_KEYS if stored[key] != settings[key]}
 
 
-def _find_choosing_metric(run: StoredRun, inputs: Inputs) -> str:
-    """Return the metric that has chosen a run's weights; empty if any other would have given the same."""
+def _find_selection_metric(run: StoredRun, inputs: Inputs) -> str:
+    """Return the metric that selected a run's checkpoint, or "" if any metric would have selected the same one."""
     validations = {line["step"] for line in run.log if line.get("kind") == "evaluation"}
     if inputs.is_resumed or inputs.is_ranked:
-        has_chosen = True
+        has_selected = True
     elif not (run / run.LOG).is_file():
-        has_chosen = run.finished and bool(run.splits.get("val"))
+        has_selected = run.finished and bool(run.splits.get("val"))
     elif run.finished:
-        has_chosen = len(validations) > 1 and not run.record.get("keeps_last")
+        has_selected = len(validations) > 1 and not run.record.get("keeps_last")
     else:  # later values will be compared with the best so far
-        has_chosen = bool(validations)
-    return read_validation_metric(run.record) if has_chosen else ""
+        has_selected = bool(validations)
+    return read_validation_metric(run.record) if has_selected else ""
 
 
 def _describe_changed_first_metric(run: StoredRun, inputs: Inputs) -> str:
-    """Say that the metrics no longer begin with the one that has chosen the weights, and how to keep these."""
+    """Return a message if the first metric is no longer the one that selected the checkpoint; otherwise ""."""
     assert inputs.composed is not None
     assert inputs.data is not None
-    chooser = _find_choosing_metric(run, inputs)
-    first = list_run_metrics(inputs.composed, inputs.data.outputs, inputs.data.index.cases, run)[0]
-    if not chooser or _shorten(first) == _shorten(chooser):
+    selection_metric = _find_selection_metric(run, inputs)
+    first_metric = list_run_metrics(inputs.composed, inputs.data.outputs, inputs.data.index.cases, run)[0]
+    if not selection_metric or _strip_distribution(first_metric) == _strip_distribution(selection_metric):
         return ""
-    metrics = [chooser, *(name for name in inputs.composed.config.metrics if _shorten(name) != _shorten(chooser))]
+    metrics = [
+        selection_metric,
+        *(
+            name
+            for name in inputs.composed.config.metrics
+            if _strip_distribution(name) != _strip_distribution(selection_metric)
+        ),
+    ]
     if any(map(is_own, metrics)):
         remedy = f"give the metrics {', '.join(map(shorten_name, metrics))}"
     else:
         remedy = f"set {quoted_setting('metrics', metrics)}"
     return (
-        f"was trained with the first metric {shorten_name(chooser)}, not {shorten_name(first)}, and that metric has "
-        f"chosen its weights. To score these without training, {remedy}."
+        f"was trained with the first metric {shorten_name(selection_metric)}, not {shorten_name(first_metric)}, "
+        f"and that metric has chosen its weights. To score these without training, {remedy}."
     )
 
 
 def _has_same_test_annotations(run: StoredRun, inputs: Inputs) -> bool:
-    """Whether the annotations that a run has not learnt from are those with which it was scored."""
+    """Return whether the test annotations are unchanged since the run was scored."""
     dataset = run.training_record.get("dataset") or {}
     if (data := inputs.data) is None or not can_score_new_annotations(run):
         return True
@@ -206,9 +213,9 @@ def list_learnt_cases(run: StoredRun) -> set[str]:
 
 
 def record_evaluation(directory: Path, inputs: Inputs) -> None:
-    """Note what the evaluation in a folder is about to be computed from, for `check_result`."""
+    """Record the inputs of an evaluation before it starts, for `check_result`."""
     assert inputs.data is not None
-    files = {case_id: each.describe() for case_id, each in inputs.data.files.items()}
+    files = {case_id: case_files.describe() for case_id, case_files in inputs.data.files.items()}
     metrics = fingerprint_metrics(inputs.outputs, inputs.metrics)
     directory.parent.mkdir(parents=True, exist_ok=True)
     write_json(_locate_record(directory), {"labels": _hash_labels(inputs.data), "files": files, "metrics": metrics})
@@ -225,7 +232,7 @@ def _check_evaluation(evaluation: StoredRun, inputs: Inputs) -> bool:
 
 
 def _locate_record(evaluation: Path) -> Path:
-    """Return where the inputs of an evaluation are noted: beside its folder, which must be empty at its start."""
+    """Return the file that records an evaluation's inputs. It lies beside the folder, which must start empty."""
     return evaluation.with_name(f".{evaluation.name}.json")
 
 
@@ -245,7 +252,9 @@ def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]
     """Yield how the settings, the metrics, the callbacks and the initial weights differ from those of a run."""
     stored = read_settings(run.path) if inputs.settings else {}
     for key, value in inputs.settings.items():
-        if stored.get(key) == value or (key == "loss.name" and _shorten_loss(stored.get(key)) == _shorten_loss(value)):
+        if stored.get(key) == value or (
+            key == "loss.name" and _parse_loss_terms(stored.get(key)) == _parse_loss_terms(value)
+        ):
             continue
         if key == "model.name" and is_own(value) and shorten_name(str(stored[key])) == shorten_name(value):
             yield _describe_edit(value)
@@ -256,28 +265,33 @@ def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]
         else:
             yield f"was trained with {key}={stored.get(key)}, not {value}."
     if inputs.metrics:
-        recorded = list(run.record.get("metrics", ()))
-        begun_with = [_shorten(name) for name in read_settings(run.path)["metrics"]]
-        given = [_shorten(name) for name in inputs.metrics]
-        is_reordered = given[0] in begun_with[1:] and begun_with[0] in given  # the first chooses the checkpoint
-        if is_reordered or not {*begun_with, *map(_shorten, recorded)}.issuperset(given):
-            yield f"was trained with the metrics {', '.join(begun_with)}, not {', '.join(given)}."
+        recorded_names = list(run.record.get("metrics", ()))
+        configured_names = [_strip_distribution(name) for name in read_settings(run.path)["metrics"]]
+        requested_names = [_strip_distribution(name) for name in inputs.metrics]
+        is_reordered = (
+            requested_names[0] in configured_names[1:] and configured_names[0] in requested_names
+        )  # the first chooses the checkpoint
+        if is_reordered or not {*configured_names, *map(_strip_distribution, recorded_names)}.issuperset(
+            requested_names
+        ):
+            yield f"was trained with the metrics {', '.join(configured_names)}, not {', '.join(requested_names)}."
     if inputs.composed and (change := describe_changed_callbacks(run.training_record, inputs.is_resumed)):
         yield change
     if inputs.composed and (change := describe_changed_recipe(run.training_record)):
         yield change
-    weights = run.record.get("begun_from"), inputs.initial_weights
-    if inputs.initial_weights is not None and identify_weights(weights[0]) != identify_weights(weights[1]):
-        yield f"was trained from {_describe_weights(weights[0])}, not from {_describe_weights(weights[1])}."
+    run_weights = run.record.get("begun_from")
+    new_weights = inputs.initial_weights
+    if new_weights is not None and identify_weights(run_weights) != identify_weights(new_weights):
+        yield f"was trained from {_describe_weights(run_weights)}, not from {_describe_weights(new_weights)}."
 
 
-def _shorten(name: str) -> str:
+def _strip_distribution(name: str) -> str:
     """Return the name of a component without its distribution, as the registry spells it."""
     return normalise(name.rpartition("/")[2])
 
 
-def _shorten_loss(loss: object) -> list[tuple[str, float]]:
-    return [(_shorten(name), weight) for name, weight in parse_loss(str(loss))]
+def _parse_loss_terms(loss: object) -> list[tuple[str, float]]:
+    return [(_strip_distribution(name), weight) for name, weight in parse_loss(str(loss))]
 
 
 def _describe_edit(model: str) -> str:
@@ -297,7 +311,7 @@ def _describe_weights(weights: Mapping[str, Any] | None) -> str:
 
 
 def _describe_changed_data(run: StoredRun, inputs: Inputs) -> Iterator[str]:
-    """Yield how the data differ from those of a run, beginning with what can be named most exactly."""
+    """Yield how the data differ from those of a run, beginning with the most specific differences."""
     if (data := inputs.data) is None:
         return
     record = run.training_record
@@ -308,7 +322,7 @@ def _describe_changed_data(run: StoredRun, inputs: Inputs) -> Iterator[str]:
                 f"predicts {stored.name} ({', '.join(stored.classes)}), but the data now hold {current.name} "
                 f"({', '.join(current.classes)}). {READER_CHANGED}"
             )
-    left_out = {*(dataset.get("skipped") or ()), *dataset.get("shared", ())}
+    excluded_ids = {*(dataset.get("skipped") or ()), *dataset.get("shared", ())}
     damaged = set(record.get("damaged", ()))
     if identities := read_identities(run):
         intact = [case for case in data.index.cases if case.case_id not in damaged]
@@ -316,7 +330,7 @@ def _describe_changed_data(run: StoredRun, inputs: Inputs) -> Iterator[str]:
     if not inputs.is_resumed and not _has_same_cohort(run, data):
         yield _describe_changed_cohort(run, data.index.cases)
     for split, case_ids in inputs.splits.items():
-        if set(run.splits.get(split, ())) != case_ids - left_out:
+        if set(run.splits.get(split, ())) != case_ids - excluded_ids:
             yield f"was trained on another division of the data: its {split} part was different."
     if identities.get("annotations") and inputs.composed and not inputs.is_resumed:
         memory = Memory.from_dict(identities)
@@ -327,7 +341,7 @@ def _describe_changed_data(run: StoredRun, inputs: Inputs) -> Iterator[str]:
 def _describe_changed_cases(
     identities: Mapping[str, Any], cases: Sequence[Case], data: CurrentData, inputs: Inputs
 ) -> Iterator[str]:
-    """Yield how the recordings and the annotations of some cases differ from those that a run remembers."""
+    """Yield how the recordings and annotations of some cases differ from the fingerprints that a run stored."""
     memory = Memory.from_dict(identities)
     if replaced := memory.changed(cases):
         yield f"was trained on other recordings of {few(replaced)}."
@@ -348,7 +362,7 @@ def _describe_changed_cases(
 
 
 def _has_same_cohort(run: StoredRun, data: CurrentData) -> bool:
-    """Whether the cases are those of a run, apart from annotations that it has not learnt from."""
+    """Return whether the cases are those of a run, apart from changes to test annotations."""
     dataset = run.training_record.get("dataset") or {}
     if dataset.get("fingerprint") == data.fingerprint:
         return True
@@ -368,7 +382,7 @@ def _list_changed_unlabelled(run: StoredRun, memory: Memory, composed: ResolvedC
 
 
 def _find_changes(stored: Mapping[str, str], current: Mapping[str, str], kinds: Sequence[str]) -> dict[str, list[str]]:
-    """Return, for each kind that has any, the cases whose hashes differ. A case that is gone or unreadable does not.
+    """Return kind → ids of the cases whose hash of that kind has changed. Missing or unreadable cases are ignored.
 
     Both mappings hold, by case id, a hash of each of the ``kinds``, separated by commas.
     """
@@ -382,10 +396,10 @@ def _find_changes(stored: Mapping[str, str], current: Mapping[str, str], kinds: 
 
 
 def _describe_changed_cohort(run: StoredRun, cases: Sequence[Case]) -> str:
-    """Say why the fingerprint of a run's data is not that of these cases."""
+    """Return a message that explains why the fingerprint of these cases differs from the run's."""
     record = run.training_record
-    all_drawn = Index(cases=tuple(replace(case, model_labelled=()) for case in cases), outputs=())
-    if (record.get("dataset") or {}).get("fingerprint") == fingerprint(all_drawn):
+    all_manual = Index(cases=tuple(replace(case, model_labelled=()) for case in cases), outputs=())
+    if (record.get("dataset") or {}).get("fingerprint") == fingerprint(all_manual):
         return (
             "took masks for drawn that medvid now knows to be model-labelled, so its scores cannot be joined with new "
             "ones. New runs score all masks with evaluate.model_labelled=true."
@@ -394,13 +408,13 @@ def _describe_changed_cohort(run: StoredRun, cases: Sequence[Case]) -> str:
     return f"was trained on different data: cases, their order, patients or annotations have changed since.{other_key}"
 
 
-def describe_other_key(one: str | None, other: str | None) -> str:
+def describe_other_key(first_key: str | None, second_key: str | None) -> str:
     """Return a sentence for an error about different data if the fingerprints of two keys differ; else nothing."""
-    if one == other:
+    if first_key == second_key:
         return ""
     return (
-        f" The pseudonym keys differ too ({one or 'none'} and {other or 'none'}): if cases are named by pseudonyms, "
-        f"use one manifest or one key ({KEY_FILE})."
+        f" The pseudonym keys differ too ({first_key or 'none'} and {second_key or 'none'}): if cases are "
+        f"named by pseudonyms, use one manifest or one key ({KEY_FILE})."
     )
 
 
@@ -414,13 +428,19 @@ def check_video_files(out: Path, cases: Sequence[Case]) -> None:
         return
     runs = StoredRun.find(out)
     damaged = {name for run in runs for name in run.record.get("damaged", ())}
-    noted = {name: each for name, each in read_json(out / _VIDEO_FILES).items() if runs and name not in damaged}
+    recorded_files = {
+        name: description for name, description in read_json(out / _VIDEO_FILES).items() if runs and name not in damaged
+    }
     files = {case.case_id: CaseFiles(drop_masks(case)) for case in cases}
-    if changed := _list_changed_files(noted, files):
+    if changed := _list_changed_files(recorded_files, files):
         raise DataError(
             f"The runs in {out} were trained on other frames of {few(changed)}. Restore them, or choose another --out."
         )
 
 
-def _list_changed_files(noted: Mapping[str, Any], files: Mapping[str, CaseFiles]) -> list[str]:
-    return [case_id for case_id in files if case_id in noted and files[case_id].differ_from(noted[case_id])]
+def _list_changed_files(recorded_files: Mapping[str, Any], files: Mapping[str, CaseFiles]) -> list[str]:
+    return [
+        case_id
+        for case_id in files
+        if case_id in recorded_files and files[case_id].differ_from(recorded_files[case_id])
+    ]

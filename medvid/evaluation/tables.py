@@ -15,8 +15,8 @@ def write_tables(directory: Path, rows: Sequence[CaseRow], outputs: Sequence[Out
     """Write ``cases.csv``; ``frames.csv`` if there are predictions per frame; ``pixels.csv`` if there are masks.
 
     ``pixels.csv`` holds a line for each case and true class: how many annotated frames contain it, and how many of its
-    annotated pixels were predicted as which class. For ``curves.csv``, for metrics at the best threshold, see
-    `write_curves`.
+    annotated pixels were predicted as which class. `write_curves` writes ``curves.csv``, which metrics at the best
+    threshold need.
     """
     write_curves(directory, rows)
     masks = masks_of(outputs)
@@ -43,7 +43,11 @@ def write_curves(directory: Path, rows: Sequence[CaseRow]) -> None:
     Nothing is written if no metric has curves.
     """
     lines = [
-        {"case_id": row["case_id"], "curve": name, **{str(at): str(value) for at, value in enumerate(curve.tolist())}}
+        {
+            "case_id": row["case_id"],
+            "curve": name,
+            **{str(index): str(value) for index, value in enumerate(curve.tolist())},
+        }
         for row in rows
         for name, curve in row.curves.items()
     ]

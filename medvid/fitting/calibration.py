@@ -1,4 +1,7 @@
-"""Fit a model's calibration and thresholds on the validation cases of its run, and write them to a new model file."""
+"""Calibration by temperature or Platt scaling, and decision thresholds, fitted on a run's validation cases.
+
+`fit_calibration` is a step at the end of training. `calibrate` is the command, which writes a new model file.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -10,12 +13,12 @@ import numpy as np
 import torch
 from scipy import optimize, special
 
-from medvid.evaluation.analysis.calibration import method
+from medvid.evaluation.analysis.calibration import describe_calibration
 from medvid.evaluation.evaluator import score_validation
 from medvid.evaluation.findings import TOO_FEW, events, findings, has_findings
 from medvid.evaluation.gather import together
-from medvid.fitting.patients import LeftOut, predict_validation
-from medvid.fitting.scales import Truth, fit_scales
+from medvid.fitting.patients import HeldOutPredictions, predict_validation
+from medvid.fitting.scales import FitTargets, fit_scales
 from medvid.fitting.session import Session
 from medvid.fitting.thresholds import AlarmCurve
 from medvid.formatting import counted, printable
@@ -38,22 +41,23 @@ from medvid_core.models.info import Calibration, ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
-Pairs = Sequence[tuple[float, float]]
+Coefficients = Sequence[tuple[float, float]]
 """Intercept and slope for each probability of an output; the slope is NaN where no fit is possible."""
 
-NAME = "calibrated"
-COLDEST, HOTTEST = 0.01, 1000.0
+DEFAULT_NAME = "calibrated"
+MIN_TEMPERATURE = 0.01
+MAX_TEMPERATURE = 1000.0
 
 
 @dataclass(frozen=True)
 class Aims:
-    """What a calibrated model is for.
+    """The conditions under which a calibrated model will be used.
 
     Attributes:
-        sensitivity: that one of the thresholds must reach on the validation cases, above 0 and at most 1.
-        prevalence: by class or label (or ``output/class``), its share where the model will be used.
+        sensitivity: what one of the thresholds must reach on the validation cases, above 0 and at most 1.
+        prevalence: by class or label (or ``output/class``), its prevalence where the model will be used.
         threshold: the anomaly score above which it raises alarms, or the peak probability that a lesion needs.
-        false_alarms: how many of these it may raise in an hour of normal video, if no threshold is given.
+        false_alarms: the allowed false alarms per hour of normal video, if no threshold is given.
     """
 
     sensitivity: float = SENSITIVITY
@@ -61,39 +65,52 @@ class Aims:
     threshold: float | None = None
     false_alarms: float | None = None
 
-    def shares(self, output: OutputSpec) -> Floats:
+    def get_prevalences(self, output: OutputSpec) -> Floats:
         """Return the prevalence of each of an output's probabilities, [K]; NaN where none is named."""
-        named, labels = self.prevalence, task_of(output).labels(output)
-        return np.array([named.get(f"{output.name}/{label}", named.get(label, math.nan)) for label in labels])
+        labels = task_of(output).labels(output)
+        return np.array(
+            [self.prevalence.get(f"{output.name}/{label}", self.prevalence.get(label, math.nan)) for label in labels]
+        )
 
     def check(self, outputs: Sequence[OutputSpec]) -> None:
         """Raise a ConfigError if the aims are impossible for these outputs."""
         if not 0 < self.sensitivity <= 1:
             raise ConfigError(f"--sensitivity {self.sensitivity:g} must be above 0 and at most 1, such as 0.9.")
-        pairs = [(o.name, label) for o in outputs if task_of(o).labels(o) == o.classes for label in o.classes]
-        known = [label if len(outputs) == 1 else f"{name}/{label}" for name, label in pairs]
-        for name, share in self.prevalence.items():
-            if name not in known:
-                choice = ", ".join(known) or "none, as grades cannot be shifted"
-                raise ConfigError(f"--prevalence: there is no {name!r}.{did_you_mean(name, known)} Known: {choice}.")
-            if not 0 < share < 1:
-                raise ConfigError(f"--prevalence {name}={share:g} must lie between 0 and 1: 0.05 for 5 %.")
-        for shares in map(self.shares, filter(are_shares, outputs)):
-            if not (np.nansum(shares) < 1 if np.isnan(shares).any() else math.isclose(shares.sum(), 1)):
+        output_labels = [
+            (output.name, label)
+            for output in outputs
+            if task_of(output).labels(output) == output.classes
+            for label in output.classes
+        ]
+        known_names = [label if len(outputs) == 1 else f"{name}/{label}" for name, label in output_labels]
+        for name, prevalence in self.prevalence.items():
+            if name not in known_names:
+                choice = ", ".join(known_names) or "none, as grades cannot be shifted"
+                raise ConfigError(
+                    f"--prevalence: there is no {name!r}.{did_you_mean(name, known_names)} Known: {choice}."
+                )
+            if not 0 < prevalence < 1:
+                raise ConfigError(f"--prevalence {name}={prevalence:g} must lie between 0 and 1: 0.05 for 5 %.")
+        for prevalences in map(self.get_prevalences, filter(are_shares, outputs)):
+            if np.isnan(prevalences).any():
+                is_possible = bool(np.nansum(prevalences) < 1)
+            else:
+                is_possible = math.isclose(prevalences.sum(), 1)
+            if not is_possible:
                 raise ConfigError("--prevalence: all classes must add up to 1. Those you leave out share the rest.")
 
 
 def calibrate(
-    run: Path, data: str | None = None, settings: Sequence[str] = (), aims: Aims | None = None, name: str = NAME
+    run: Path, data: str | None = None, settings: Sequence[str] = (), aims: Aims | None = None, name: str = DEFAULT_NAME
 ) -> Path:
     """Write a calibrated copy of a run's model beside it, and return the file. The run itself stays as it is.
 
     Args:
         run: a run directory, or a model file in it.
         data: where the run's data are now, if they have moved.
-        settings: ``key=value`` words, as for ``evaluate``.
+        settings: ``key=value`` overrides, as for ``evaluate``.
         aims: sensitivity and prevalence; None for the defaults.
-        name: of the new file, without ``.safetensors``.
+        name: the name of the new file, without ``.safetensors``.
 
     Raises:
         ConfigError: the model predicts no probabilities for whole cases, or is a cross-validation; impossible aims.
@@ -115,7 +132,7 @@ def calibrate(
         raise DataError(f"{out} exists already. Remove it, or choose another --name.")
     if aims.threshold is None and aims.false_alarms is None:
         info = _calibrate_classes(predictor, data, settings, aims)
-        lines = _in_lines(info)
+        lines = _describe_calibrations(info)
     elif data or settings or aims.prevalence or aims.sensitivity != SENSITIVITY:
         raise ConfigError("--threshold and --false-alarms need only the model. Leave out the data and other settings.")
     elif predictor.info.lesions:
@@ -124,7 +141,7 @@ def calibrate(
         info = replace(predictor.info, lesions={**predictor.info.lesions, "threshold": aims.threshold})
         lines = [f"A lesion needs a peak of {aims.threshold:g}."]
     else:
-        info, lines = _move_alarms(predictor.info, aims)
+        info, lines = _adjust_alarms(predictor.info, aims)
 
     def write() -> None:
         tensors, header = checkpoint.read(loaded.file)
@@ -143,17 +160,20 @@ def _calibrate_classes(predictor: Predictor, data: str | None, settings: Sequenc
         if predictor.info.alarms:
             remedy = "for its alarms, give --threshold or --false-alarms"
         raise ConfigError(f"{predictor.stored.home} predicts no classes, grades or labels of whole cases: {remedy}.")
-    aims = replace(aims, prevalence={_respell_class(name, outputs): share for name, share in aims.prevalence.items()})
+    aims = replace(
+        aims, prevalence={_respell_class(name, outputs): prevalence for name, prevalence in aims.prevalence.items()}
+    )
     aims.check(outputs)
     return with_calibration(predictor.info, *score_validation(predictor.uncalibrated().stored, data, settings), aims)
 
 
-def _move_alarms(info: ModelInfo, aims: Aims) -> tuple[ModelInfo, list[str]]:
-    """Return the description with another point on each curve of alarms, and the new rules in words."""
+def _adjust_alarms(info: ModelInfo, aims: Aims) -> tuple[ModelInfo, list[str]]:
+    """Return the model's metadata with a new operating point on each alarm curve, and a line about each new rule."""
     curves = {name: curve for name in info.alarms if (curve := AlarmCurve.find(info, name))}
     if not curves:
         raise ConfigError("This model raises no alarms. Train one on anomalies, with normal validation videos.")
-    alarms, lines = dict(info.alarms), []
+    alarms = dict(info.alarms)
+    lines = []
     for name, curve in curves.items():
         if aims.threshold is None:
             rule = curve.choose_by_rate(aims.false_alarms or 0)
@@ -176,22 +196,23 @@ def _respell_class(name: str, outputs: Sequence[OutputSpec]) -> str:
     if len(outputs) == 1:
         return respell(name, outputs[0].classes)
     classes = {output.name: output.classes for output in outputs}
-    head, _, label = name.partition("/")
-    head = respell(head, classes)
-    return f"{head}/{respell(label, classes[head])}" if label and head in classes else name
+    output_name, _, label = name.partition("/")
+    output_name = respell(output_name, classes)
+    return f"{output_name}/{respell(label, classes[output_name])}" if label and output_name in classes else name
 
 
 def with_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, aims: Aims) -> ModelInfo:
-    """Return a model's description with the calibration that fits its validation cases, from the data ``source``.
+    """Return a model's metadata with a calibration fitted to its validation cases. ``source`` names their data set.
 
     Raises:
         DataError: there are too few patients for every output.
     """
     fits = []
     for output in filter(has_findings, info.outputs):
-        known = [case for case in cases if output.name in case.true]
-        if any(finding.enough for finding in findings(output, known)):
-            fits.append(_fit(info, output, known, source, aims, _exact(output, known, _find_offset(info, output))))
+        labelled_cases = [case for case in cases if output.name in case.true]
+        if any(finding.enough for finding in findings(output, labelled_cases)):
+            coefficients = _fit_maximum_likelihood(output, labelled_cases, _find_offset(info, output))
+            fits.append(_build_calibration(info, output, labelled_cases, source, aims, coefficients))
     if not fits:
         raise DataError(
             f"Too few validation cases to calibrate ({len(cases)}): {TOO_FEW}. Train again with a larger split.val."
@@ -199,19 +220,19 @@ def with_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, 
     return replace(info, calibration=tuple(fits))
 
 
-def fit_calibration(session: Session, left_out: LeftOut) -> dict[str, Any]:
-    """Fit `ModelInfo.calibration` if ``train.calibrate`` asks, from any number of validation patients."""
+def fit_calibration(session: Session, held_out: HeldOutPredictions) -> dict[str, Any]:
+    """Fit `ModelInfo.calibration` if ``train.calibrate`` is set. This works with any number of validation patients."""
     if not session.config.train.calibrate:
         return {}
     cases = predict_validation(session, uncalibrated(session.network), "calibration")
     info = describe(session.network)
     fits = []
     for output in filter(has_findings, info.outputs):
-        if known := [case for case in cases if output.name in case.true]:
-            pairs = _cautious(output, known, _find_offset(info, output))
-            fit = _fit(info, output, known, session.config.dataset.name, Aims(), pairs)
-            how = "Platt scaling" if task_of(output).several else method(fit, output, 0)
-            session.note(f"{output.name} is calibrated on {fit.cases}: {how}", "detail")
+        if labelled_cases := [case for case in cases if output.name in case.true]:
+            coefficients = _fit_with_label_smoothing(output, labelled_cases, _find_offset(info, output))
+            fit = _build_calibration(info, output, labelled_cases, session.config.dataset.name, Aims(), coefficients)
+            method_name = "Platt scaling" if task_of(output).several else describe_calibration(fit, output, 0)
+            session.note(f"{output.name} is calibrated on {fit.cases}: {method_name}", "detail")
             fits.append(fit)
         else:
             session.note(
@@ -225,100 +246,136 @@ def _find_offset(info: ModelInfo, output: OutputSpec) -> Floats:
     return -np.log(info.class_weights.get(output.name, np.ones(len(task_of(output).labels(output)))))
 
 
-def _exact(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Pairs:
-    """Return what minimises the log loss."""
+def _fit_maximum_likelihood(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Coefficients:
+    """Return the coefficients that minimise the log loss."""
     predicted, true = together(cases, output)
     if task_of(output).several:
-        pairs = [logistic(_logits(output, f.p), f.y) if f.enough else (0, math.nan) for f in findings(output, cases)]
-        return [(intercept - shift, slope) for (intercept, slope), shift in zip(pairs, offset.tolist(), strict=True)]
-    return [(0, 1 / temperature(output, predicted, true, offset))] * predicted.shape[1]
+        coefficients = [
+            logistic(_compute_logits(output, finding.p), finding.y) if finding.enough else (0, math.nan)
+            for finding in findings(output, cases)
+        ]
+        return [
+            (intercept - shift, slope) for (intercept, slope), shift in zip(coefficients, offset.tolist(), strict=True)
+        ]
+    return [(0, 1 / fit_temperature(output, predicted, true, offset))] * predicted.shape[1]
 
 
-def _cautious(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Pairs:
-    """Return what minimises `Truth.errors`, which allows for the number of patients."""
+def _fit_with_label_smoothing(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Coefficients:
+    """Return the coefficients that minimise the log loss with label smoothing, which is stronger for few patients."""
     predicted, true = together(cases, output)
-    logits = _logits(output, predicted)[..., None]
-    truth = Truth.of(output, true, np.array([case.group_id for case in cases]))
+    logits = _compute_logits(output, predicted)[..., None]
+    truth = FitTargets.from_output(output, true, np.array([case.group_id for case in cases]))
     if not task_of(output).several:
         return [(0, float(fit_scales(logits, truth, offset=offset).factors[0]))] * logits.shape[1]
-    each = (fit_scales(logits[:, [k]], truth.column(k), intercept=True, offset=offset[k]) for k in range(len(offset)))
-    seen = [found.y.any() and not found.y.all() for found in findings(output, cases)]
-    return [
-        (float(one.intercept[0]), float(one.factors[0])) if both else (0, math.nan)
-        for one, both in zip(each, seen, strict=True)
-    ]
+    coefficients: list[tuple[float, float]] = []
+    for column, finding in zip(range(len(offset)), findings(output, cases), strict=True):
+        scales = fit_scales(logits[:, [column]], truth.column(column), intercept=True, offset=offset[column])
+        has_both_outcomes = finding.y.any() and not finding.y.all()
+        if has_both_outcomes:
+            coefficients.append((float(scales.intercept[0]), float(scales.factors[0])))
+        else:
+            coefficients.append((0, math.nan))
+    return coefficients
 
 
-def _fit(
-    info: ModelInfo, output: OutputSpec, cases: Sequence[ScoredCase], source: str, aims: Aims, pairs: Pairs
+def _build_calibration(
+    info: ModelInfo,
+    output: OutputSpec,
+    cases: Sequence[ScoredCase],
+    source: str,
+    aims: Aims,
+    coefficients: Coefficients,
 ) -> Calibration:
+    """Return the calibration with these coefficients, shifted to the prevalences in ``aims``, and its thresholds."""
     predicted = together(cases, output)[0]
     labels = task_of(output).labels(output)
     patients = counted(len({case.group_id for case in cases}), "patient")
-    reused = ", which also fitted the pooling: it may remain too sure" if "fitted" in info.pooling else ""
+    reuse_warning = ", which also fitted the pooling: it may remain too sure" if "fitted" in info.pooling else ""
     fit = Calibration(
         output=output.name,
-        slope=tuple(b if b > 0 else 1.0 for _, b in pairs),  # a negative one would reverse the ranking
-        intercept=tuple(a if b > 0 else 0.0 for a, b in pairs),
-        unfitted=tuple(label for label, (_, b) in zip(labels, pairs, strict=True) if not b > 0),
+        # A negative slope would reverse the ranking, so such a label stays uncalibrated.
+        slope=tuple(slope if slope > 0 else 1.0 for _, slope in coefficients),
+        intercept=tuple(intercept if slope > 0 else 0.0 for intercept, slope in coefficients),
+        unfitted=tuple(label for label, (_, slope) in zip(labels, coefficients, strict=True) if not slope > 0),
         prior=(),
-        cases=f"{len(cases)} validation cases ({patients}) of {source}{reused}",
+        cases=f"{len(cases)} validation cases ({patients}) of {source}{reuse_warning}",
         answers=answers_for(info.pooling),
     )
 
-    def applied(fit: Calibration) -> Floats:
+    def apply_fit(fit: Calibration) -> Floats:
         corrected = replace(fit, intercept=tuple(np.add(fit.intercept, _find_offset(info, output))))
         return corrected.apply(output, torch.tensor(predicted)).numpy()
 
-    fit = _shift(replace(fit, prior=tuple(applied(fit).mean(0).tolist())), output, aims.shares(output))
-    after = [replace(case, predicted={output.name: p}) for case, p in zip(cases, applied(fit), strict=True)]
-    enough = [finding for finding in findings(output, after, both=True) if finding.enough]
-    return replace(fit, thresholds={one.name: choose_thresholds(one.p, one.y, aims.sensitivity) for one in enough})
+    fit = _shift_prevalence(
+        replace(fit, prior=tuple(apply_fit(fit).mean(0).tolist())), output, aims.get_prevalences(output)
+    )
+    calibrated_cases = [
+        replace(case, predicted={output.name: p}) for case, p in zip(cases, apply_fit(fit), strict=True)
+    ]
+    usable_findings = [
+        finding for finding in findings(output, calibrated_cases, keep_normal_class=True) if finding.enough
+    ]
+    return replace(
+        fit,
+        thresholds={
+            finding.name: choose_thresholds(finding.p, finding.y, aims.sensitivity) for finding in usable_findings
+        },
+    )
 
 
-def _logits(output: OutputSpec, p: Floats) -> Floats:
+def _compute_logits(output: OutputSpec, p: Floats) -> Floats:
     return task_of(output).logits(torch.tensor(p)).numpy()
 
 
-def temperature(output: OutputSpec, predicted: Floats, true: Floats, offset: Floats | float = 0.0) -> float:
+def fit_temperature(output: OutputSpec, predicted: Floats, true: Floats, offset: Floats | float = 0.0) -> float:
     """Return the T that minimises the log loss of logits / T + offset, for probabilities [N,K] and the truth [N].
 
     NaN if there is no such T: every case is right (T → 0), or the model is no better than chance (T → ∞).
     """
-    logits, y = _logits(output, predicted), events(output, true)
+    logits = _compute_logits(output, predicted)
+    y = events(output, true)
 
     def gradient(inverse: float) -> float:
         scaled = inverse * logits + offset
         p = special.softmax(scaled, 1) if are_shares(output) else special.expit(scaled)
         return float(((p - y) * logits).mean())
 
-    if not (gradient(1 / HOTTEST) < 0 and gradient(1 / COLDEST) > 1e-12):
+    if not (gradient(1 / MAX_TEMPERATURE) < 0 and gradient(1 / MIN_TEMPERATURE) > 1e-12):
         return math.nan
-    return 1 / float(optimize.brentq(gradient, 1 / HOTTEST, 1 / COLDEST))
+    return 1 / float(optimize.brentq(gradient, 1 / MAX_TEMPERATURE, 1 / MIN_TEMPERATURE))
 
 
-def _shift(fit: Calibration, output: OutputSpec, shares: Floats) -> Calibration:
-    """Move a calibration to other prevalences [K]. Classes with NaN share the rest; such labels stay as they are."""
-    prior, free = np.array(fit.prior), np.isnan(shares)
-    if free.all():
+def _shift_prevalence(fit: Calibration, output: OutputSpec, prevalences: Floats) -> Calibration:
+    """Shift a calibration's intercepts to other prevalences [K] (prior correction).
+
+    Exclusive classes whose prevalence is NaN share the remainder. Independent labels with NaN stay as they are.
+    """
+    prior = np.array(fit.prior)
+    is_unspecified = np.isnan(prevalences)
+    if is_unspecified.all():
         return fit
-    wanted = np.where(free, prior, shares)
-    if are_shares(output) and free.any():
-        wanted[free] *= (1 - np.nansum(shares)) / prior[free].sum()
-    moved = np.array(fit.intercept) + _logits(output, wanted) - _logits(output, prior)
-    named = ", ".join(f"{share:g} for {name}" for name, share in zip(output.classes, shares, strict=True) if share > 0)
-    cases = f"{fit.cases}; shifted to a prevalence of {named}"
-    return replace(fit, intercept=tuple(moved.tolist()), prior=tuple(wanted.tolist()), cases=cases)
+    new_prior = np.where(is_unspecified, prior, prevalences)
+    if are_shares(output) and is_unspecified.any():
+        new_prior[is_unspecified] *= (1 - np.nansum(prevalences)) / prior[is_unspecified].sum()
+    intercept = np.array(fit.intercept) + _compute_logits(output, new_prior) - _compute_logits(output, prior)
+    description = ", ".join(
+        f"{value:g} for {name}" for name, value in zip(output.classes, prevalences, strict=True) if value > 0
+    )
+    cases = f"{fit.cases}; shifted to a prevalence of {description}"
+    return replace(fit, intercept=tuple(intercept.tolist()), prior=tuple(new_prior.tolist()), cases=cases)
 
 
-def _in_lines(info: ModelInfo) -> list[str]:
-    lines, fits = [], {fit.output: fit for fit in info.calibration}
+def _describe_calibrations(info: ModelInfo) -> list[str]:
+    lines = []
+    fits = {fit.output: fit for fit in info.calibration}
     for output in filter(has_findings, info.outputs):
         if (fit := fits.get(output.name)) is None:
             lines.append(f"{output.name}: not calibrated: {TOO_FEW}")
             continue
         lines.append(f"{output.name}: {fit.cases}")
         for column, label in enumerate(task_of(output).labels(output)):
-            cuts = ", ".join(f"{value:.4g} ({rule})" for rule, value in fit.thresholds.get(label, {}).items())
-            lines.append(f"  {label}: {method(fit, output, column)}; thresholds: {cuts or 'too few cases'}")
+            thresholds = ", ".join(f"{value:.4g} ({rule})" for rule, value in fit.thresholds.get(label, {}).items())
+            lines.append(
+                f"  {label}: {describe_calibration(fit, output, column)}; thresholds: {thresholds or 'too few cases'}"
+            )
     return lines

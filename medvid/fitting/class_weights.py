@@ -1,4 +1,4 @@
-"""Find by how much training has favoured each class, so that probabilities can be corrected for it."""
+"""Estimate how much training favoured each class, so that predicted probabilities can be corrected (prior shift)."""
 
 from collections.abc import Sequence
 from typing import Any, cast
@@ -6,7 +6,7 @@ from typing import Any, cast
 import numpy as np
 
 from medvid.fitting.layers.linear_probe import Line, LinearProbe
-from medvid.fitting.patients import LeftOut
+from medvid.fitting.patients import HeldOutPredictions
 from medvid.fitting.session import Session
 from medvid.media.thinning import thin_videos
 from medvid.settings.loss_terms import LossTerm, select_active_terms
@@ -17,70 +17,78 @@ from medvid_core.tasks import task_of
 
 _TASKS = ("classification", "multilabel", "frame_classification")
 
-_DRAWS = 2000
-"""So many clips are drawn to count the classes that ``clip.rare_share`` shows."""
+_NUM_SAMPLED_CLIPS = 2000
+"""The number of clips that are sampled to estimate the class distribution under ``clip.rare_share``."""
 
 
-def find_class_weights(session: Session, left_out: LeftOut) -> dict[str, Any]:
+def find_class_weights(session: Session, held_out: HeldOutPredictions) -> dict[str, Any]:
     """Return `ModelInfo.class_weights`. A decoder of whole recordings has its own prior, and needs none."""
-    has_learnt = session.state.step or "motion_shares" in session.run.record  # a probe records these when it is fitted
-    if not has_learnt or session.abilities.revises_answers:
+    is_trained = session.state.step or "motion_shares" in session.run.record  # a probe records these when it is fitted
+    if not is_trained or session.abilities.revises_answers:
         return {}
-    found = {output.name: _find_weights(session, output) for output in session.info.outputs if output.task in _TASKS}
-    return {"class_weights": {name: tuple(each.tolist()) for name, each in found.items() if not np.allclose(each, 1)}}
+    weights_by_output = {
+        output.name: _find_weights(session, output) for output in session.info.outputs if output.task in _TASKS
+    }
+    return {
+        "class_weights": {
+            name: tuple(weights.tolist()) for name, weights in weights_by_output.items() if not np.allclose(weights, 1)
+        }
+    }
 
 
 def _find_weights(session: Session, output: OutputSpec) -> Floats:
     """Return the factors [K] by which the loss, the sampling and a linear probe together have raised the odds."""
     task = task_of(output)
     weights = average_class_weights(session.composed.loss_terms if session.state.step else (), output)
-    share = _get_network_share(session, output)
+    network_weight = _get_network_weight(session, output)
     if task.several:
-        return weights**share
+        return weights**network_weight
     # All training cases count, since a limit on them keeps more of the rare classes.
-    prior = _count_shares(output, task.known_values(session.data.splits["train"], output))
-    seen = _count_shares(output, task.known_values(session.data.list_used("train"), output))
+    prior = _compute_class_fractions(output, task.known_values(session.data.splits["train"], output))
+    training_prior = _compute_class_fractions(output, task.known_values(session.data.list_used("train"), output))
     clip = session.config.clip
     if session.state.step and task.belongs_to == "frame" and clip.sampling == "random" and clip.rare_share:
-        seen = (1 - clip.rare_share) * seen + clip.rare_share * _count_shares(output, _draw_rare_clips(session, output))
-    assumed: Floats = (seen * weights) ** share  # the probe takes all classes to be equally common
-    return np.asarray(assumed / assumed.sum() / prior)
+        training_prior = (1 - clip.rare_share) * training_prior + clip.rare_share * _compute_class_fractions(
+            output, _sample_rare_clips(session, output)
+        )
+    implied_prior: Floats = (training_prior * weights) ** network_weight  # the probe assumes a uniform prior
+    return np.asarray(implied_prior / implied_prior.sum() / prior)
 
 
 def average_class_weights(terms: Sequence[LossTerm], output: OutputSpec) -> Floats:
     """Return the class weights [K] of a loss: the weighted mean over those terms that can weigh an output's classes."""
-    equal = np.ones(len(output.classes))
-    reading = [term for term in select_active_terms(terms) if term.select_outputs([output])]
-    terms = [term for term in reading if "class_weights" in term.settings]
+    uniform = np.ones(len(output.classes))
+    relevant_terms = [term for term in select_active_terms(terms) if term.select_outputs([output])]
+    terms = [term for term in relevant_terms if "class_weights" in term.settings]
     if not terms:
-        return equal
-    of_terms = [np.array(term.config.class_weights or equal) for term in terms]
-    weights = np.average(of_terms, axis=0, weights=[term.weight for term in terms])
-    return np.where(weights > 0, weights, 1.0)  # a class without weight has not been learnt
+        return uniform
+    term_weights = [np.array(term.config.class_weights or uniform) for term in terms]
+    weights = np.average(term_weights, axis=0, weights=[term.weight for term in terms])
+    return np.where(weights > 0, weights, 1.0)  # a class with weight 0 was not trained, so it is not corrected
 
 
-def _get_network_share(session: Session, output: OutputSpec) -> float:
-    """Return how much the network counts beside a linear probe."""
+def _get_network_weight(session: Session, output: OutputSpec) -> float:
+    """Return the network's weight in its blend with a linear probe; 1 without a probe."""
     for layer in session.network.modules():
         if isinstance(layer, LinearProbe) and output in layer.outputs:
             return min(1.0, float(cast(Line, layer.lines[layer.outputs.index(output)]).share))
     return 1.0
 
 
-def _count_shares(output: OutputSpec, classes: Floats) -> Floats:
-    """Return the share of each class [K]. One that never occurs counts half."""
+def _compute_class_fractions(output: OutputSpec, classes: Floats) -> Floats:
+    """Return the fraction of each class [K]. A class that never occurs gets a count of 0.5."""
     counts = np.bincount(classes[~np.isnan(classes)].astype(int), minlength=len(output.classes)).clip(0.5)
     return np.asarray(counts / counts.sum())
 
 
-def _draw_rare_clips(session: Session, output: OutputSpec) -> Floats:
+def _sample_rare_clips(session: Session, output: OutputSpec) -> Floats:
     """Return the classes of the frames in clips that are placed on rare events."""
     clip = session.config.clip
-    random = np.random.default_rng(0)
-    videos = thin_videos(session.info, [each for each in session.data.list_used("train") if each.frame_targets])
+    rng = np.random.default_rng(0)
+    videos = thin_videos(session.info, [case for case in session.data.list_used("train") if case.frame_targets])
     classes: list[float] = []
-    for number in random.integers(len(videos), size=_DRAWS):
-        video = videos[number]
-        start = draw_rare_start(video, clip, random)
+    for index in rng.integers(len(videos), size=_NUM_SAMPLED_CLIPS):
+        video = videos[index]
+        start = draw_rare_start(video, clip, rng)
         classes += video.frame_targets.get(output.name, ())[start : start + clip.frames * clip.stride : clip.stride]
     return np.array(classes)

@@ -1,4 +1,4 @@
-"""Collect what the decoders learn from: the labels, logits and features of whole recordings."""
+"""Collect the training data of the decoders: the labels, logits and features of whole recordings."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -20,14 +20,14 @@ from medvid_core.specs import OutputSpec
 
 @dataclass(frozen=True, eq=False)
 class Recording:
-    """The analysed frames of a video or, with a stride, of one of its passes.
+    """The analysed frames of a video. With a stride, each of the interleaved passes is a recording of its own.
 
     Attributes:
-        patient: whose it is.
+        patient: the id of the patient.
         labels: the class of each frame, [T]; -1 where it is unknown.
-        logits: the network's, [T,K].
-        features: the frozen encoder's, [T,D].
-        is_validation: whether the network has not learnt from it.
+        logits: the network's logits, [T,K].
+        features: the frozen encoder's features, [T,D].
+        is_validation: whether it is from the validation split, on which the network was not trained.
     """
 
     patient: str
@@ -40,34 +40,42 @@ class Recording:
 def collect_recordings(
     decoders: Mapping[str, Decoder], outputs: Sequence[OutputSpec], session: Session
 ) -> dict[str, list[Recording]]:
-    """Run the network over the training and validation videos, and return what each output's decoder is given."""
+    """Run the network over the training and validation videos, and return the inputs of each output's decoder."""
 
-    def read(part: str, case: Case) -> dict[str, list[Tensor]]:
+    def read(split: str, case: Case) -> dict[str, list[Tensor]]:
         inputs = defaultdict(list)
 
-        def keep(decoder: Decoder, given: tuple[Tensor, ...]) -> None:
-            inputs[decoder].append((given[0][0].cpu(), given[1][0, :, : decoder.width].cpu()))
+        def record_inputs(decoder: Decoder, arguments: tuple[Tensor, ...]) -> None:
+            logits = arguments[0][0].cpu()
+            features = arguments[1][0, :, : decoder.width].cpu()
+            inputs[decoder].append((logits, features))
 
         with ExitStack() as hooks:
             for decoder in decoders.values():
-                hooks.enter_context(decoder.register_forward_pre_hook(keep))
-            predict_case(session.abilities, outputs, case, choose_windows(session, part))
-        return {name: [*map(torch.cat, zip(*inputs[each], strict=True))] for name, each in decoders.items()}
+                hooks.enter_context(decoder.register_forward_pre_hook(record_inputs))
+            predict_case(session.abilities, outputs, case, choose_windows(session, split))
+        return {name: [*map(torch.cat, zip(*inputs[decoder], strict=True))] for name, decoder in decoders.items()}
 
-    def read_nothing(case: Case) -> dict[str, list[Tensor]]:
+    def create_empty_inputs(case: Case) -> dict[str, list[Tensor]]:
         return dict.fromkeys(decoders, [torch.empty(thin_videos(session.info, [case])[0].frames, 0)] * 2)
 
-    recordings, device, stride = defaultdict(list), session.accelerator.device, session.info.stride
-    has_probe = any(decoder.width for decoder in decoders.values())  # nothing else needs the training pictures
-    for part in ("train", "val"):
-        reader = partial(read, part) if has_probe or part == "val" else read_nothing
-        for case, found in collect_from_cases(session, session.data.splits[part], outputs, reader, "whole recordings"):
-            (thinned,) = thin_videos(session.info, [case])
-            for name in found.keys() & thinned.frame_targets.keys():
-                labels = torch.tensor(thinned.frame_targets[name]).nan_to_num(-1).long()
-                passes = [labels[offset::stride].to(device) for offset in range(stride)]  # in the order of the steps
-                logits, features = (torch.split(each.to(device), [*map(len, passes)]) for each in found[name])
-                for own in zip(passes, logits, features, strict=True):
-                    if (own[0] >= 0).any():
-                        recordings[name].append(Recording(case.group_id, *own, is_validation=part == "val"))
+    recordings = defaultdict(list)
+    device = session.accelerator.device
+    stride = session.info.stride
+    has_probe = any(decoder.width for decoder in decoders.values())  # only a probe needs the training frames
+    for split in ("train", "val"):
+        reader = partial(read, split) if has_probe or split == "val" else create_empty_inputs
+        cases = session.data.splits[split]
+        for case, case_inputs in collect_from_cases(session, cases, outputs, reader, "whole recordings"):
+            (subsampled,) = thin_videos(session.info, [case])
+            for name in case_inputs.keys() & subsampled.frame_targets.keys():
+                labels = torch.tensor(subsampled.frame_targets[name]).nan_to_num(-1).long()
+                passes = [labels[offset::stride].to(device) for offset in range(stride)]  # in the order of prediction
+                lengths = [*map(len, passes)]
+                logits, features = (torch.split(tensor.to(device), lengths) for tensor in case_inputs[name])
+                for pass_labels, pass_logits, pass_features in zip(passes, logits, features, strict=True):
+                    if (pass_labels >= 0).any():
+                        recordings[name].append(
+                            Recording(case.group_id, pass_labels, pass_logits, pass_features, split == "val")
+                        )
     return recordings

@@ -1,7 +1,9 @@
-"""Choose on the validation patients what a lesion, and each of its pieces, needs to stay in the masks.
+"""Choose, on the validation patients, the confidence thresholds that filter false lesions out of the masks.
 
-With too few lesions, a fine-tuned model keeps its threshold if that loses none of them. The level is the one with the
-fewest false pieces that costs at most 0.01 of Dice. The folds of a cross-validation together use the means of both.
+A lesion is tracked over frames, and stays if its peak probability reaches the ``threshold``. Each of its connected
+components in a single frame must also reach the lower ``level``, which is chosen for the fewest false components at a
+cost of at most 0.01 Dice. With too few lesions, a fine-tuned model keeps its inherited threshold if that loses none of
+them. The ensemble of a cross-validation uses the means of its folds' thresholds and levels.
 """
 
 import copy
@@ -17,7 +19,7 @@ from torch import Tensor, nn
 
 from medvid.cohort.contents import Content
 from medvid.evaluation.metric_choice import build_metrics
-from medvid.fitting.patients import LeftOut
+from medvid.fitting.patients import HeldOutPredictions
 from medvid.fitting.session import Session
 from medvid.formatting import counted
 from medvid.prediction.lesions.classes import has_empty_frames, list_lesion_values
@@ -31,101 +33,102 @@ from medvid_core.evaluation.scoring import score_cases
 from medvid_core.metrics import CaseMetric, Metric, ScoredFrames
 from medvid_core.models.build import describe
 
-_KEPT_SHARE = 0.95
-"""Of the validation lesions that the network finds, at least this share stays."""
+_MIN_KEPT_FRACTION = 0.95
+"""At least this fraction of the validation lesions that the network detects must pass the threshold."""
 
-_LOST_DICE = 0.01
-"""A level for pieces may cost the validation videos this much of their mean Dice."""
+_MAX_DICE_LOSS = 0.01
+"""The level may lower the mean Dice of the validation videos by at most this much."""
 
-_FEWEST_LESIONS = 10
+_MIN_LESIONS = 10
 
 
-def fit_lesion_threshold(session: Session, left_out: LeftOut) -> dict[str, Any]:
+def fit_lesion_threshold(session: Session, held_out: HeldOutPredictions) -> dict[str, Any]:
     """Return `ModelInfo.lesions`."""
     output = session.scorer.masks
     if output is None or not output.lesions:
         return {}
-    earlier = session.run.record.get("earlier_lesions", {})
+    inherited = session.run.record.get("earlier_lesions", {})
     had_empty_frames = session.info.lesions.get("had_empty_frames")
     if had_empty_frames is None:
         contents = Content.of_each(session.data.list_used("train"), [output])
-        had_empty_frames = earlier.get("had_empty_frames") or float(has_empty_frames(output, contents))
+        had_empty_frames = inherited.get("had_empty_frames") or float(has_empty_frames(output, contents))
     if not had_empty_frames:
         session.note(NO_HEALTHY_FRAMES)
     train = session.config.train
-    if train.lesion_threshold is not None and not earlier.get("threshold"):
+    if train.lesion_threshold is not None and not inherited.get("threshold"):
         fitted = {"threshold": train.lesion_threshold}
-    elif session.scorer.pointing:  # what a user points at always stays
+    elif session.scorer.pointing:  # a prompted lesion is always kept
         fitted = {"threshold": 0.0}
     else:
         fitted = _fit_on_validation(session)
-    given = {"level": train.lesion_level} if train.lesion_level else {}
-    return {"lesions": {"had_empty_frames": had_empty_frames, **fitted, **given}}
+    user_level = {"level": train.lesion_level} if train.lesion_level else {}
+    return {"lesions": {"had_empty_frames": had_empty_frames, **fitted, **user_level}}
 
 
-def choose_threshold(found: Floats, false: Floats) -> int:
-    """Return the place in `THRESHOLDS`, given the lesions found and the false alarms at each.
+def choose_threshold(detected: Floats, false_alarms: Floats) -> int:
+    """Return the index into `THRESHOLDS`, given the numbers of detected lesions and false alarms at each.
 
-    It is the lowest with the fewest errors, so that no lesion is put at risk for less than a false alarm.
+    It is the lowest threshold with the fewest errors, so it is raised only if that removes false alarms.
     """
-    errors = false + found[0] - found
-    return int(errors[found >= _KEPT_SHARE * found[0]].argmin())
+    errors = false_alarms + detected[0] - detected
+    return int(errors[detected >= _MIN_KEPT_FRACTION * detected[0]].argmin())
 
 
-def choose_level(dice: Floats, false: Floats) -> int:
-    """Return the lowest place in `THRESHOLDS` with the fewest false pieces, given these and the Dice at each."""
-    return int(np.where(dice >= dice[0] - _LOST_DICE, false, np.inf).argmin())
+def choose_level(dice: Floats, false_components: Floats) -> int:
+    """Return the lowest index into `THRESHOLDS` with the fewest false components, within the allowed loss of Dice."""
+    return int(np.where(dice >= dice[0] - _MAX_DICE_LOSS, false_components, np.inf).argmin())
 
 
 def _fit_on_validation(session: Session) -> dict[str, float]:
     metrics = build_metrics(("lesions-found", "false-alarms-a-minute"), session.scorer.outputs)
-    found, false = _add_curves(session, metrics, session.list_cases_to_score("val"), session.network, count=2)
-    if found[0] < _FEWEST_LESIONS:
-        return _keep_earlier(session, found)
-    chosen = choose_threshold(found, false)
+    detected, false_alarms = _sum_curves(session, metrics, session.list_cases_to_score("val"), session.network, count=2)
+    if detected[0] < _MIN_LESIONS:
+        return _keep_inherited(session, detected)
+    index = choose_threshold(detected, false_alarms)
     session.note(
-        f"a lesion needs a peak of {THRESHOLDS[chosen]:g}. In validation, that keeps {found[chosen]:.0f} of "
-        f"{found[0]:.0f} found lesions, and {false[chosen]:.0f} of {counted(int(false[0]), 'false alarm')}"
+        f"a lesion needs a peak of {THRESHOLDS[index]:g}. In validation, that keeps {detected[index]:.0f} of "
+        f"{detected[0]:.0f} found lesions, and {false_alarms[index]:.0f} of "
+        f"{counted(int(false_alarms[0]), 'false alarm')}"
     )
-    return {"threshold": float(THRESHOLDS[chosen])} | _fit_level(session, float(THRESHOLDS[chosen]))
+    return {"threshold": float(THRESHOLDS[index])} | _fit_level(session, float(THRESHOLDS[index]))
 
 
-def _keep_earlier(session: Session, found: Floats) -> dict[str, float]:
-    """Return the threshold of the weights that have learnt on, if it loses none of the few validation lesions."""
-    earlier = session.run.record.get("earlier_lesions", {})
-    reason = f"needs {_FEWEST_LESIONS} lesions found in validation patients, and there are {found[0]:.0f}"
+def _keep_inherited(session: Session, detected: Floats) -> dict[str, float]:
+    """Return the threshold of the initial weights, if it loses none of the few validation lesions; else 0."""
+    inherited = session.run.record.get("earlier_lesions", {})
+    reason = f"needs {_MIN_LESIONS} lesions found in validation patients, and there are {detected[0]:.0f}"
     remedy = "Raise split.val, or set train.lesion_threshold"
-    if earlier.get("threshold") and np.interp(earlier["threshold"], THRESHOLDS, found) == found[0]:
-        session.note(f"a lesion still needs a peak of {earlier['threshold']:g}: a new threshold {reason}. {remedy}")
-        return {key: earlier[key] for key in ("threshold", "level") if key in earlier}
+    if inherited.get("threshold") and np.interp(inherited["threshold"], THRESHOLDS, detected) == detected[0]:
+        session.note(f"a lesion still needs a peak of {inherited['threshold']:g}: a new threshold {reason}. {remedy}")
+        return {key: inherited[key] for key in ("threshold", "level") if key in inherited}
     session.note(f"all lesions stay in the masks, however faint: a threshold {reason}. {remedy}")
     return {"threshold": 0.0}
 
 
 def _fit_level(session: Session, threshold: float) -> dict[str, float]:
-    """Choose the level for the pieces of the lesions that pass a threshold. Only videos have faint pieces."""
+    """Choose the level for the components of lesions that pass a threshold. Still images need none."""
     videos = [case for case in session.list_cases_to_score("val") if case.frames > 2]
     if not (threshold and videos):
         return {}
     network = copy.copy(session.network)
     network.medvid = replace(describe(network), lesions={"threshold": threshold})  # type: ignore[assignment]
     outputs = (session.scorer.masks,) if session.scorer.masks else ()
-    dice, false, with_lesions = _add_curves(session, [LevelCurves(outputs)], videos, network, count=3)
+    dice, false_components, with_lesions = _sum_curves(session, [LevelCurves(outputs)], videos, network, count=3)
     if not with_lesions[0]:  # nothing shows what a level would cost
         return {}
     dice /= with_lesions
-    usable = threshold >= THRESHOLDS
-    if not (chosen := choose_level(dice[usable], false[usable])):
+    is_usable = threshold >= THRESHOLDS
+    if not (index := choose_level(dice[is_usable], false_components[is_usable])):
         return {}
     session.note(
-        f"each piece of a lesion needs a peak of {THRESHOLDS[chosen]:g}. In {counted(len(videos), 'validation video')}"
-        f", that costs {dice[0] - dice[chosen]:.3f} of Dice, and keeps {false[chosen]:.0f} of "
-        f"{false[0]:.0f} false pieces"
+        f"each piece of a lesion needs a peak of {THRESHOLDS[index]:g}. In {counted(len(videos), 'validation video')}"
+        f", that costs {dice[0] - dice[index]:.3f} of Dice, and keeps {false_components[index]:.0f} of "
+        f"{false_components[0]:.0f} false pieces"
     )
-    return {"level": float(THRESHOLDS[chosen])}
+    return {"level": float(THRESHOLDS[index])}
 
 
-def _add_curves(
+def _sum_curves(
     session: Session, metrics: Sequence[Metric | CaseMetric], cases: Sequence[Case], network: nn.Module, count: int
 ) -> Floats:
     """Return the curves of some metrics at all `THRESHOLDS`, summed over the cases, [count,N]."""
@@ -140,7 +143,7 @@ def _add_curves(
 
 
 class LevelCurves(Metric):
-    """At all `THRESHOLDS`: a video's Dice where it shows a lesion, its false pieces, and whether it shows any."""
+    """Curves over `THRESHOLDS`: a video's Dice in frames with a lesion, its false components, and if it has lesions."""
 
     name = "levels"
 
@@ -149,16 +152,18 @@ class LevelCurves(Metric):
         values = list_lesion_values(self.outputs[0])
         curves = []
         for maps, mask in zip(frames.probabilities.numpy(), frames.mask_array, strict=True):
-            found = Pieces(maps, values)
-            is_drawn = np.isin(mask, values)
-            stays = found.peaks >= THRESHOLDS[:, None]
-            areas = np.bincount(found.numbers[mask != UNLABELLED], minlength=len(found.peaks) + 1)[1:]
-            hits = np.bincount(found.numbers[is_drawn], minlength=len(found.peaks) + 1)[1:]
-            dice = 2 * stays @ hits / (stays @ areas + max(1, int(is_drawn.sum())))
-            curves.append([dice, stays[:, (areas > 0) & (hits == 0)].sum(1), np.full(len(dice), is_drawn.any())])
+            components = Pieces(maps, values)
+            is_annotated = np.isin(mask, values)
+            is_kept = components.peaks >= THRESHOLDS[:, None]
+            areas = np.bincount(components.numbers[mask != UNLABELLED], minlength=len(components.peaks) + 1)[1:]
+            overlaps = np.bincount(components.numbers[is_annotated], minlength=len(components.peaks) + 1)[1:]
+            dice = 2 * is_kept @ overlaps / (is_kept @ areas + max(1, int(is_annotated.sum())))
+            curves.append(
+                [dice, is_kept[:, (areas > 0) & (overlaps == 0)].sum(1), np.full(len(dice), is_annotated.any())]
+            )
         return {self.name: torch.from_numpy(np.array(curves))}
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the curves of the video, [3,N]."""
-        dice, false, shown = values.get(self.name, np.zeros((0, 3, len(THRESHOLDS)))).sum(0)
-        return {self.name + self.CURVE: np.array([dice / shown.clip(1), false, shown > 0])}
+        dice, false_components, lesion_frames = values.get(self.name, np.zeros((0, 3, len(THRESHOLDS)))).sum(0)
+        return {self.name + self.CURVE: np.array([dice / lesion_frames.clip(1), false_components, lesion_frames > 0])}

@@ -1,4 +1,4 @@
-"""Fill the memory from the normal training videos, and learn how far a new normal patient lies from it."""
+"""Fit the memory-bank anomaly detector: store features of normal videos, and calibrate the distances to them."""
 
 import math
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from medvid.fitting.layers.normal_memory.cues import CUES, MemoryBank
 from medvid.fitting.layers.normal_memory.network import NormalMemory
 from medvid.fitting.memory_weights import fit_weighting
-from medvid.fitting.patients import LeftOut, collect_from_cases, divide_patients, name_patients
+from medvid.fitting.patients import HeldOutPredictions, collect_from_cases, divide_patients, list_patient_ids
 from medvid.fitting.session import Session
 from medvid.formatting import counted
 from medvid.prediction.pipeline import predict_case
@@ -22,15 +22,17 @@ from medvid_core.errors import DataError
 from medvid_core.inference.answers import with_truth
 from medvid_core.tasks import task_of
 
-_FOLDS = 5
+_NUM_FOLDS = 5
 
 
 class _Reservoir:
-    """A forward pre-hook that keeps a uniform sample of the feature vectors which a layer is given."""
+    """A forward pre-hook that keeps a uniform sample of a layer's input feature vectors (reservoir sampling)."""
 
     def __init__(self, size: int, seed: Sequence[int]) -> None:
-        self.size, self.rng = size, np.random.default_rng(seed)
-        self.keys, self.features = torch.empty(0), torch.empty(0)
+        self.size = size
+        self.rng = np.random.default_rng(seed)
+        self.keys = torch.empty(0)
+        self.features = torch.empty(0)
 
     def __call__(self, layer: nn.Module, inputs: tuple[Any, ...]) -> None:
         features = inputs[0].flatten(0, -2).cpu()
@@ -40,13 +42,14 @@ class _Reservoir:
 
 
 @torch.no_grad()
-def fit_memory(network: NormalMemory, session: Session) -> LeftOut:
-    """Fit a ``NormalMemory``, and return the scores that each normal video gets without its patient.
+def fit_memory(network: NormalMemory, session: Session) -> HeldOutPredictions:
+    """Fit a ``NormalMemory``, and return each normal video's scores with its patient held out.
 
     Raises:
         DataError: fewer than two normal videos can be read.
     """
-    info, outputs = session.info, session.info.outputs
+    info = session.info
+    outputs = info.outputs
     network.set_tick(torch.tensor(info.stride / min(info.rate or math.inf, max(info.fps, default=info.assumed_fps))))
     banks = [bank for bank in (network.frames.bank, network.motions) if bank]
     task = task_of(outputs[0])
@@ -57,7 +60,7 @@ def fit_memory(network: NormalMemory, session: Session) -> LeftOut:
     def predict(case: Case) -> dict[str, Tensor]:
         return predict_case(session.abilities, outputs, case, session.scorer.windows)
 
-    def draw_entries(case: Case) -> list[Tensor]:
+    def sample_entries(case: Case) -> list[Tensor]:
         seed = (session.config.seed, *case.case_id.encode())
         reservoirs = [_Reservoir(math.ceil(len(bank.entries) / len(normal)), seed) for bank in banks]
         with ExitStack() as hooks:
@@ -66,45 +69,53 @@ def fit_memory(network: NormalMemory, session: Session) -> LeftOut:
             predict(case)
         return [reservoir.features for reservoir in reservoirs]
 
-    drawn = list(collect_from_cases(session, normal, outputs, draw_entries, "normal videos"))
-    if len(drawn) < 2:
+    samples = list(collect_from_cases(session, normal, outputs, sample_entries, "normal videos"))
+    if len(samples) < 2:
         remedy = "Add some, or set model.anomaly=head" if abnormal else "Add some"
-        raise DataError(f"A memory needs two normal training videos or more, and has {len(drawn)}. {remedy}.")
-    stored = [case for case, _ in drawn]
-    patients = name_patients(stored)
-    owners = [_fill(bank, [own[n] for _, own in drawn], patients) for n, bank in enumerate(banks)]
-    patient_of = {case.case_id: patient for case, patient in zip(stored, patients, strict=True)}
+        raise DataError(f"A memory needs two normal training videos or more, and has {len(samples)}. {remedy}.")
+    stored_cases = [case for case, _ in samples]
+    patients = list_patient_ids(stored_cases)
+    owners = [
+        _fill_bank(bank, [entries[index] for _, entries in samples], patients) for index, bank in enumerate(banks)
+    ]
+    patient_of = {case.case_id: patient for case, patient in zip(stored_cases, patients, strict=True)}
 
     def hide(patient: str) -> None:
-        for bank, own in zip(banks, owners, strict=True):
-            bank.is_hidden.fill_(1)[: len(own)].copy_(torch.from_numpy(own == patient))
+        """Hide a patient's entries, and the unused ones, from the nearest-neighbour search."""
+        for bank, entry_owners in zip(banks, owners, strict=True):
+            bank.is_hidden.fill_(1)
+            bank.is_hidden[: len(entry_owners)].copy_(torch.from_numpy(entry_owners == patient))
 
-    def measure_left_out(case: Case) -> Floats:
+    def measure_held_out(case: Case) -> Floats:
         hide(patient_of.get(case.case_id, case.group_id))
         return predict(case)[network.output + CUES].double().numpy()
 
-    left_out = list(collect_from_cases(session, stored, outputs, measure_left_out, "left out"))
-    examples = [cues for _, cues in collect_from_cases(session, abnormal, outputs, measure_left_out, "abnormal videos")]
+    held_out_cues = list(collect_from_cases(session, stored_cases, outputs, measure_held_out, "left out"))
+    abnormal_cues = [
+        cues for _, cues in collect_from_cases(session, abnormal, outputs, measure_held_out, "abnormal videos")
+    ]
     hide("")
-    weighting = fit_weighting([cues for _, cues in left_out], examples)
+    weighting = fit_weighting([cues for _, cues in held_out_cues], abnormal_cues)
     network.usual.copy_(torch.from_numpy(weighting.usual))
     network.gains.copy_(torch.from_numpy(weighting.gains))
     network.is_fitted.fill_(1)
-    who = f"{counted(len(drawn), 'normal video')} of {counted(len({case.group_id for case in stored}), 'patient')}"
-    session.note(f"the model file holds features of {who}: treat it as patient data")
+    num_patients = len({case.group_id for case in stored_cases})
+    source = f"{counted(len(samples), 'normal video')} of {counted(num_patients, 'patient')}"
+    session.note(f"the model file holds features of {source}: treat it as patient data")
 
+    # Cross-validate the weighting too, so that the returned scores are those of unseen patients.
     scored = []
-    for fold in divide_patients(patients, _FOLDS):
-        others = [cues for case, cues in left_out if patient_of[case.case_id] not in fold]
-        without = fit_weighting(others, examples) if others and examples else weighting
-        for case, cues in left_out:
+    for fold in divide_patients(patients, _NUM_FOLDS):
+        training_cues = [cues for case, cues in held_out_cues if patient_of[case.case_id] not in fold]
+        fold_weighting = fit_weighting(training_cues, abnormal_cues) if training_cues and abnormal_cues else weighting
+        for case, cues in held_out_cues:
             if patient_of[case.case_id] in fold:
-                scored.append(with_truth(case, outputs, {network.output: torch.from_numpy(without.score(cues))}))
+                scored.append(with_truth(case, outputs, {network.output: torch.from_numpy(fold_weighting.score(cues))}))
     return {network.output: scored}
 
 
-def _fill(bank: MemoryBank, samples: Sequence[Tensor], patients: Sequence[str]) -> Array:
+def _fill_bank(bank: MemoryBank, samples: Sequence[Tensor], patients: Sequence[str]) -> Array:
     """Store the videos' samples, taking from each in turn. Return the patient of each entry that is used."""
-    order = torch.cat([torch.arange(len(each)) for each in samples]).argsort(stable=True)[: len(bank.entries)]
+    order = torch.cat([torch.arange(len(sample)) for sample in samples]).argsort(stable=True)[: len(bank.entries)]
     bank.entries.zero_()[: len(order)].copy_(torch.cat(list(samples))[order])
-    return np.repeat(patients, [len(each) for each in samples]).take(order.numpy())
+    return np.repeat(patients, [len(sample) for sample in samples]).take(order.numpy())

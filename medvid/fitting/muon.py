@@ -16,17 +16,19 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-NEWTON_SCHULZ, ITERATIONS = (3.4445, -4.775, 2.0315), 4
+NEWTON_SCHULZ_COEFFICIENTS = (3.4445, -4.775, 2.0315)
+NUM_ITERATIONS = 4
 """The coefficients of Jordan's polynomial, which drives singular values towards 1, and how often it is applied."""
 
 UPDATE_RMS = 0.2
 """The root mean square of an update, in units of the learning rate."""
 
-NARROWEST, WIDEST = 12, 256
-"""The shorter side of the matrices that Muon trains. Narrower ones, such as a layer of class scores, gain nothing, and
-for wider ones the iteration would take a CPU longer than the backward pass."""
+MIN_MATRIX_SIDE = 12
+MAX_MATRIX_SIDE = 256
+"""Limits on the shorter side of the matrices that Muon trains. Narrower ones, such as a classification layer, gain
+nothing, and for wider ones the iteration would take a CPU longer than the backward pass."""
 
-BLOCK = 64
+MIN_BLOCK_ROWS = 64
 """A matrix is orthogonalised in blocks of at least so many rows. That learns as well, in a third of the time."""
 
 
@@ -43,9 +45,9 @@ class Muon(torch.optim.AdamW):
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
-        """Update the parameters. This consumes the gradients of the matrices, so that AdamW passes over them.
+        """Update the parameters. The gradients of the matrices are cleared, so that AdamW skips them.
 
-        Nothing in it reads a value on the host, and a group's learning rate may be a tensor.
+        Nothing here synchronises with the host, and a group's learning rate may be a tensor (for CUDA graphs).
         """
         matrices = [
             [weight for weight in compress(group["params"], group["is_matrix"]) if weight.grad is not None]
@@ -59,7 +61,7 @@ class Muon(torch.optim.AdamW):
         super().step()
 
     def _advance_momentum(self, weights: list[Tensor]) -> list[Tensor]:
-        """Take the gradients from the weights into their momentum, and return Nesterov's look ahead."""
+        """Move the weights' gradients into their momentum, and return the Nesterov update direction."""
         gradients = [cast(Tensor, weight.grad) for weight in weights]
         for weight in weights:
             weight.grad = None
@@ -85,10 +87,10 @@ class Muon(torch.optim.AdamW):
 
 
 def _is_matrix(weight: Tensor) -> bool:
-    """Whether Muon trains a parameter. Those that a layer exempts from decay, such as the scan's A, are no maps."""
+    """Return whether Muon trains a parameter. Those exempt from decay, such as the scan's A, are not linear maps."""
     if weight.ndim < 2 or getattr(weight, "_no_weight_decay", False):
         return False
-    return NARROWEST <= min(len(weight), math.prod(weight.shape[1:])) <= WIDEST
+    return MIN_MATRIX_SIDE <= min(len(weight), math.prod(weight.shape[1:])) <= MAX_MATRIX_SIDE
 
 
 def _compute_updates(directions: list[Tensor]) -> list[Tensor]:
@@ -116,9 +118,9 @@ def _compute_updates(directions: list[Tensor]) -> list[Tensor]:
 
 
 def _split_into_blocks(matrix: Tensor) -> tuple[Tensor, ...]:
-    """Return views of a matrix, or of its transpose if it is tall, with at least `BLOCK` rows where it has so many."""
+    """Return views of a matrix, or of its transpose if it is tall, with at least `MIN_BLOCK_ROWS` rows if possible."""
     wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
-    return wide.tensor_split(max(1, len(wide) // BLOCK))
+    return wide.tensor_split(max(1, len(wide) // MIN_BLOCK_ROWS))
 
 
 def orthogonalise(stacks: Sequence[Tensor]) -> list[Tensor]:
@@ -142,14 +144,14 @@ def orthogonalise(stacks: Sequence[Tensor]) -> list[Tensor]:
 
 def _find_whitening_factors(grams: Tensor) -> Tensor:
     """Return the product of Newton-Schulz's factors for each Gram matrix [N,rows,rows]."""
-    constant, linear, quadratic = NEWTON_SCHULZ
+    constant, linear, quadratic = NEWTON_SCHULZ_COEFFICIENTS
     squared_norms = grams.diagonal(dim1=1, dim2=2).sum(1).clamp(min=1e-24)[:, None, None]
     grams = grams / squared_norms
     # No eigenvalue is larger than this bound, and the iteration needs them below 1.
     bounds = torch.linalg.matrix_norm(grams, keepdim=True).clamp(min=1 / grams.shape[1])
     grams = grams / bounds
     factors: list[Tensor] = []
-    for _ in range(ITERATIONS):
+    for _ in range(NUM_ITERATIONS):
         if factors:
             grams = factors[-1] @ grams @ factors[-1]
         factors.append(torch.baddbmm(grams, grams, grams, beta=linear, alpha=quadratic))

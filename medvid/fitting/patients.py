@@ -1,4 +1,4 @@
-"""What the steps share: collect answers, leave patients out, and compare with the simpler answer."""
+"""Shared helpers of post-hoc fitting: collect predictions, hold out patients, and test the gain of a component."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -17,12 +17,12 @@ from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import has_target
 
-LeftOut = Mapping[str, Sequence[ScoredCase]]
-"""By output, the answers for videos whose patients the model had not learnt from. Later steps are fitted to these."""
+HeldOutPredictions = Mapping[str, Sequence[ScoredCase]]
+"""By output, the predictions for videos whose patients were held out from fitting. Later steps are fitted to these."""
 
 
 class Gain(NamedTuple):
-    """By how much a part beats the simpler answer, on patients who were left out."""
+    """The mean gain of a component over the simpler alternative on held-out patients, with its standard error."""
 
     mean: float
     standard_error: float
@@ -33,19 +33,19 @@ class Gain(NamedTuple):
         return cls(gains.mean(), gains.std(ddof=1) / np.sqrt(len(gains)) if len(gains) > 1 else np.inf)
 
     def suffices(self, standard_errors: float = 0.0, allowed_loss: float = 0.0) -> bool:
-        """Whether the part is kept. It wins a tie, unless it has to gain some standard errors."""
+        """Return whether to keep the component. It wins a tie, unless ``standard_errors`` requires a margin."""
         margin = standard_errors * self.standard_error + 1e-9 if standard_errors else 0.0
         return bool(self.mean + allowed_loss >= margin)
 
 
-def name_patients(videos: Sequence[Case]) -> list[str]:
+def list_patient_ids(videos: Sequence[Case]) -> list[str]:
     """Return the patient of each video. If all are of one patient, each counts as a patient of its own."""
     patients = [video.group_id for video in videos]
     return patients if len(set(patients)) > 1 else [video.case_id for video in videos]
 
 
 def divide_patients(patients: Iterable[str], folds: int, random: np.random.Generator | None = None) -> list[set[str]]:
-    """Return the patients who are left out together, for at most so many folds."""
+    """Return the held-out patients of each fold. There are fewer than ``folds`` folds if patients are too few."""
     order = sorted(set(patients))
     if random is not None:
         order = random.permutation(order).tolist()
@@ -53,7 +53,7 @@ def divide_patients(patients: Iterable[str], folds: int, random: np.random.Gener
 
 
 def predict_validation(session: Session, model: nn.Module, title: str) -> list[ScoredCase]:
-    """Return a model's answers for the validation cases that the network could read."""
+    """Return a model's predictions for the readable validation cases."""
     damaged = session.run.record.get("damaged", {})
     cases = [case for case in session.list_cases_to_score("val") if case.case_id not in damaged]
     try:
@@ -64,10 +64,10 @@ def predict_validation(session: Session, model: nn.Module, title: str) -> list[S
     return [row.scored for row in rows if row.scored]
 
 
-def choose_windows(session: Session, part: str) -> Windows:
-    """Return how a layer reads a part. It learns from the windows and features of training, and is judged on all."""
+def choose_windows(session: Session, split: str) -> Windows:
+    """Return the window reader for a split. The training split uses the windows and feature precision of training."""
     windows = session.scorer.windows
-    if part != "train":
+    if split != "train":
         return windows
     config = replace(windows.clip, windows=session.clips.config.windows)
     clips = replace(windows.clips, config=config, feature_precision=session.clips.feature_precision)
@@ -77,26 +77,29 @@ def choose_windows(session: Session, part: str) -> Windows:
 def collect_from_cases[Result](
     session: Session, videos: Sequence[Case], outputs: Sequence[OutputSpec], read: Callable[[Case], Result], title: str
 ) -> Iterator[tuple[Case, Result]]:
-    """Yield each labelled video with its result. The processes share the work, and each gets all results.
+    """Yield each labelled video with the result of ``read``. The processes share the work, and each gets all results.
 
-    A video that cannot be read is left out, with a note.
+    A video that cannot be read is skipped, with a note.
     """
-    accelerator, study = session.accelerator, session.config.study
-    lost = session.data.omitted.union(session.data.absent, session.state.damaged)
+    accelerator = session.accelerator
+    study = session.config.study
+    unusable_ids = session.data.omitted.union(session.data.absent, session.state.damaged)
     cases = [
-        case for case in videos if case.case_id not in lost and study.takes(case.view) and has_target(case, *outputs)
+        case
+        for case in videos
+        if case.case_id not in unusable_ids and study.takes(case.view) and has_target(case, *outputs)
     ]
-    found: dict[str, Result | str] = {}
+    results: dict[str, Result | str] = {}
     group = create_waiting_group(accelerator.num_processes)
     for case in session.progress.track(cases[accelerator.process_index :: accelerator.num_processes], title):
         try:
-            found[case.case_id] = read(case)
+            results[case.case_id] = read(case)
         except DataError as error:
-            found[case.case_id] = str(error)
-    found = gather_results(found, accelerator.num_processes, group)
+            results[case.case_id] = str(error)
+    results = gather_results(results, accelerator.num_processes, group)
     for case in cases:
-        if isinstance(own := found[case.case_id], str):
-            session.note(f"left out {case.case_id}: {own}")
-            session.run.add_damaged({case.case_id: own})
+        if isinstance(result := results[case.case_id], str):
+            session.note(f"left out {case.case_id}: {result}")
+            session.run.add_damaged({case.case_id: result})
         else:
-            yield case, own
+            yield case, result

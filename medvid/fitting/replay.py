@@ -10,11 +10,11 @@ from torch import Tensor
 from medvid.system.graphs import CaptureError, Graph, allow_capture, warm_up
 
 EAGER_STEPS = 8
-"""A capture costs about so many steps, so inputs of a rarer shape get no graph."""
+"""A capture costs about as much as this many steps, so a shape gets a graph only after occurring this often."""
 
 
 class StepReplay:
-    """Stands in for a step, and keeps a graph for each shape of inputs that recurs. What cannot be captured is called.
+    """Wraps a training step and keeps a CUDA graph for each recurring input shape. Other calls run eagerly.
 
     Args:
         step: takes tensors on the GPU, computes gradients, updates the weights, and leaves no gradients behind.

@@ -1,4 +1,4 @@
-"""Turn scores into probabilities or numbers, with factors that are fitted on few patients."""
+"""Fit the factors that scale and blend models' scores into probabilities or numbers, robustly for few patients."""
 
 from dataclasses import dataclass
 
@@ -15,13 +15,14 @@ from medvid_core.tasks import task_of
 
 Patients = npt.NDArray[np.str_]
 
-LEAST, MOST = 1e-3, 100.0
+MIN_FACTOR = 1e-3
+MAX_FACTOR = 100.0
 """Bounds of a factor. It stays above 0, so that the order of the scores is kept."""
 
 
 @dataclass(frozen=True)
-class Truth:
-    """What is known of N cases.
+class FitTargets:
+    """The targets of N cases, with their patients, sample weights and link function.
 
     Attributes:
         values: [N,K]: 1 or 0 for each probability, or standardised numbers; NaN where unknown.
@@ -36,8 +37,8 @@ class Truth:
     link: str
 
     @classmethod
-    def of(cls, output: OutputSpec, true: Floats, patients: Patients, balanced: bool = False) -> Truth:
-        """Describe the targets [N,...] of an output; if ``balanced``, all classes count the same."""
+    def from_output(cls, output: OutputSpec, true: Floats, patients: Patients, balanced: bool = False) -> FitTargets:
+        """Encode the targets [N,...] of an output. If ``balanced``, every class gets the same total weight."""
         weights = np.ones(len(true))
         if task_of(output).numeric:
             values = (true.reshape(len(true), -1) - np.array(output.center or 0.0)) / np.array(output.scale or 1.0)
@@ -47,28 +48,32 @@ class Truth:
             weights = 1 / (values @ values.sum(0))
         return cls(values, patients, weights / weights.mean(), "softmax" if are_shares(output) else "sigmoid")
 
-    def column(self, column: int) -> Truth:
-        """Return one label or number."""
-        return Truth(self.values[:, [column]], self.patients, self.weights, self.link)
+    def column(self, column: int) -> FitTargets:
+        """Return the targets of one label or number."""
+        return FitTargets(self.values[:, [column]], self.patients, self.weights, self.link)
 
-    def errors(self, scores: Floats) -> tuple[Floats, Floats]:
-        """Return the weighted loss of each case [N], and its gradient by the scores [N,K].
+    def compute_loss_and_gradient(self, scores: Floats) -> tuple[Floats, Floats]:
+        """Return the weighted loss of each case [N], and its gradient with respect to the scores [N,K].
 
-        Of P patients, a share 1 / (P + 2) is taken to have another class (the rule of succession, as in Platt's
-        scaling). So a few patients who are all answered correctly do not justify certainty.
+        For P patients, the labels are smoothed by 1 / (P + 2) (the rule of succession, as in Platt scaling). So a few
+        patients who are all classified correctly do not lead to full confidence.
         """
-        known, y = ~np.isnan(self.values), np.nan_to_num(self.values)
-        doubt = 1 / (len(np.unique(self.patients)) + 2)
+        is_known = ~np.isnan(self.values)
+        y = np.nan_to_num(self.values)
+        smoothing = 1 / (len(np.unique(self.patients)) + 2)
         if self.link == "softmax":
-            y = y * (1 - doubt) + (1 - y) * doubt / max(1, y.shape[1] - 1)
-            loss, gradient = -y * special.log_softmax(scores, 1), special.softmax(scores, 1) - y
+            y = y * (1 - smoothing) + (1 - y) * smoothing / max(1, y.shape[1] - 1)
+            loss = -y * special.log_softmax(scores, 1)
+            gradient = special.softmax(scores, 1) - y
         elif self.link == "sigmoid":
-            y = y * (1 - doubt) + (1 - y) * doubt
-            loss, gradient = np.logaddexp(0, scores) - y * scores, special.expit(scores) - y
+            y = y * (1 - smoothing) + (1 - y) * smoothing
+            loss = np.logaddexp(0, scores) - y * scores
+            gradient = special.expit(scores) - y
         else:
-            loss, gradient = (scores - y) ** 2 / 2, scores - y
-        counted = known * self.weights[:, None]
-        return (loss * counted).sum(1), gradient * counted
+            loss = (scores - y) ** 2 / 2
+            gradient = scores - y
+        weights = is_known * self.weights[:, None]
+        return (loss * weights).sum(1), gradient * weights
 
     def compute_squared_errors(self, scores: Floats) -> Floats:
         """Return the weighted squared error of each case [N], of the probabilities or numbers for scores [N,K]."""
@@ -78,7 +83,7 @@ class Truth:
         errors: Floats = self.weights * np.nansum((predicted - self.values) ** 2, axis=1)
         return errors
 
-    def shows(self, better: Floats, worse: Floats) -> bool:
+    def is_clearly_better(self, better: Floats, worse: Floats) -> bool:
         """Whether the losses [N] of one model are below another's by more than a standard error over patients."""
         gains = np.bincount(np.unique(self.patients, return_inverse=True)[1], worse - better)
         return Gain.measure(gains).suffices(standard_errors=1)
@@ -86,7 +91,7 @@ class Truth:
 
 @dataclass(frozen=True)
 class Scales:
-    """``scores @ factors + intercept``, for scores [N,K,M] of M models.
+    """The fitted blend ``scores @ factors + intercept``, for the scores [N,K,M] of M models.
 
     Attributes:
         factors: [M].
@@ -99,18 +104,25 @@ class Scales:
     losses: Floats
 
 
-def fit_scales(scores: Floats, truth: Truth, intercept: bool = False, offset: Floats | float = 0.0) -> Scales:
-    """Return the factors of scores [N,K,M], and an ``intercept`` if asked for, that minimise `Truth.errors`.
+def fit_scales(scores: Floats, truth: FitTargets, intercept: bool = False, offset: Floats | float = 0.0) -> Scales:
+    """Return the factors of scores [N,K,M], and optionally an ``intercept``, that minimise the loss of ``truth``.
 
     The ``offset`` [K] is added to the scaled scores, and is not fitted.
     """
-    cases, values, models = scores.shape
+    num_cases, num_values, num_models = scores.shape
 
     def objective(x: Floats) -> tuple[float, Floats]:
-        losses, gradient = truth.errors(scores @ x[:models] + x[models:] + offset)
-        return float(losses.mean()), np.concatenate([np.einsum("nk,nkm->m", gradient, scores), gradient.sum(0)]) / cases
+        losses, gradient = truth.compute_loss_and_gradient(scores @ x[:num_models] + x[num_models:] + offset)
+        return float(losses.mean()), np.concatenate(
+            [np.einsum("nk,nkm->m", gradient, scores), gradient.sum(0)]
+        ) / num_cases
 
-    bounds = [(LEAST, MOST)] * models + [(-MOST, MOST) if intercept else (0.0, 0.0)] * values
-    start = np.concatenate([np.full(models, 1 / models), np.zeros(values)])
+    intercept_bounds = (-MAX_FACTOR, MAX_FACTOR) if intercept else (0.0, 0.0)
+    bounds = [(MIN_FACTOR, MAX_FACTOR)] * num_models + [intercept_bounds] * num_values
+    start = np.concatenate([np.full(num_models, 1 / num_models), np.zeros(num_values)])
     x = optimize.minimize(objective, start, jac=True, method="L-BFGS-B", bounds=bounds, tol=1e-12).x
-    return Scales(x[:models], x[models:], truth.errors(scores @ x[:models] + x[models:] + offset)[0])
+    return Scales(
+        x[:num_models],
+        x[num_models:],
+        truth.compute_loss_and_gradient(scores @ x[:num_models] + x[num_models:] + offset)[0],
+    )

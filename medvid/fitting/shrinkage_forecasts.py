@@ -1,4 +1,7 @@
-"""Choose a `Forecaster` and its interval by the errors on patients who were left out."""
+"""Choose a `Forecaster` and its prediction interval by cross-validation over patients.
+
+A "course" is a patient's series of earlier values, as pairs of time and value.
+"""
 
 import math
 from collections.abc import Sequence
@@ -13,24 +16,24 @@ from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import pack_history
 
-_FOLDS = 5
+_NUM_FOLDS = 5
 
-_TIE = 1.1
+_TIE_FACTOR = 1.1
 """Methods whose error is within this factor of the best are averaged: other patients may well reverse their order."""
 
 
 def choose_forecaster(training: Sequence[Case], validation: Sequence[Case], name: str) -> tuple[Forecaster, Floats]:
-    """Return the best model of the earlier values, and its left-out forecasts [N,1] for both lists of cases."""
+    """Return the best model of the earlier values, and its held-out forecasts [N,1] for both lists of cases."""
     cases = [*training, *validation]
-    folds = divide_patients((case.group_id for case in training), _FOLDS)
-    mixed = []
-    for left_out in (*folds, set()):
-        courses = list_courses([case for case in training if case.group_id not in left_out], name)
-        mixed.append(fit_mixed([[(time_s / DAY_S, value) for time_s, value in course] for course in courses]))
-    without = {patient: mixed[number] for number, fold in enumerate(folds) for patient in fold}
-    inputs = [(without.get(case.group_id, mixed[-1]), _read_course(case, name)) for case in cases]
+    folds = divide_patients((case.group_id for case in training), _NUM_FOLDS)
+    mixed_models = []
+    for held_out in (*folds, set()):
+        courses = list_courses([case for case in training if case.group_id not in held_out], name)
+        mixed_models.append(fit_mixed([[(time_s / DAY_S, value) for time_s, value in course] for course in courses]))
+    model_by_patient = {patient: mixed_models[index] for index, fold in enumerate(folds) for patient in fold}
+    inputs = [(model_by_patient.get(case.group_id, mixed_models[-1]), _read_course(case, name)) for case in cases]
     methods = ["carry-forward"]
-    if all(mixed):  # it draws each patient's line too, as far as the data support one
+    if all(mixed_models):  # the mixed model includes each patient's trend, as far as the data support one
         methods.append("mixed-model")
     elif any(len(course) > 1 for _, course in inputs):
         methods.append("trend")
@@ -40,24 +43,29 @@ def choose_forecaster(training: Sequence[Case], validation: Sequence[Case], name
     }
     true = np.array([case.targets[name] for case in cases], np.float64).ravel()
     errors = {method: np.abs(values - true).mean() for method, values in forecasts.items()}
-    best = tuple(method for method, error in errors.items() if error <= _TIE * min(errors.values()))
-    ahead = [-course[-1][0] for _, course in inputs]
-    usual, longest = (float(f"{days:.2g}") for days in (np.median(ahead), max(ahead)))  # exact ones are a patient's
-    return Forecaster(best, mixed[-1], usual, longest), np.mean([forecasts[method] for method in best], 0)[:, None]
+    best_methods = tuple(method for method, error in errors.items() if error <= _TIE_FACTOR * min(errors.values()))
+    horizons = [-course[-1][0] for _, course in inputs]
+    # Exact horizons could identify a patient, so they are rounded.
+    median_days, max_days = (float(f"{days:.2g}") for days in (np.median(horizons), max(horizons)))
+    held_out_forecasts = np.mean([forecasts[method] for method in best_methods], 0)[:, None]
+    return Forecaster(best_methods, mixed_models[-1], median_days, max_days), held_out_forecasts
 
 
-def add_interval(forecaster: Forecaster, cases: Sequence[Case], name: str, errors: Floats, final: Floats) -> Forecaster:
+def add_interval(
+    forecaster: Forecaster, cases: Sequence[Case], name: str, errors: Floats, final_errors: Floats
+) -> Forecaster:
     """Add the conformal interval of the forecaster's own ``errors`` [N], if there are enough.
 
-    The ``final`` errors, with the network, are NaN for most cases. They only say by which factor the interval narrows.
+    The ``final_errors``, which include the network, are NaN for most cases. They only rescale the interval's width.
     """
     rank = math.ceil(COVERAGE * (len(cases) + 1))
     if rank > len(cases):
         return forecaster
     widening = [forecaster.estimate_widening(_read_course(case, name)) for case in cases]
     half_width = np.sort(np.abs(errors) / widening)[rank - 1]
-    if errors[known := np.isfinite(final)].any():
-        half_width *= np.abs(final[known]).sum() / np.abs(errors[known]).sum()
+    is_known = np.isfinite(final_errors)
+    if errors[is_known].any():
+        half_width *= np.abs(final_errors[is_known]).sum() / np.abs(errors[is_known]).sum()
     return replace(forecaster, half_width=float(half_width))
 
 

@@ -1,7 +1,8 @@
-"""Train the temporal stage to give back, for a disturbed clip, the masks that the network draws without disturbance.
+"""Train the temporal stage, a small module that refines per-frame masks with the help of neighbouring frames.
 
-No label is a target, so the stage learns the same from one mask a video as from a mask on every frame. The result
-follows from the network's weights and the seed: a run on a CPU that is stopped here resumes bit for bit.
+The training is self-supervised denoising: given a disturbed clip, the stage must restore the masks that the network
+predicts for the clean clip. No label is a target, so one mask per video serves as well as a mask on every frame. The
+result depends only on the network's weights and the seed, so a CPU run that is stopped here resumes bit for bit.
 """
 
 import itertools
@@ -17,13 +18,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid.fitting.layers.temporal_stage import CLIP_FRAMES, JUDGING_SHARE, LEAST_FRAMES, cues
-from medvid.fitting.layers.temporal_stage.stage import LEAST_OVERLAP, TemporalStage
+from medvid.fitting.layers.temporal_stage.stage import MIN_OVERLAP, TemporalStage
 from medvid.fitting.muon import Muon
 from medvid.fitting.patients import choose_windows, divide_patients
 from medvid.fitting.replay import StepReplay
 from medvid.fitting.session import Session
 from medvid.fitting.stage_examples import Random, SegmentedClip, draw_example
-from medvid.fitting.stage_proof import DrawnClip, judge_stage
+from medvid.fitting.stage_proof import AnnotatedClip, judge_stage
 from medvid.own.copying import copy_module
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.prediction.batching.sizes import count_filling_windows
@@ -38,18 +39,20 @@ from medvid_core.errors import DataError
 from medvid_core.models.build import describe
 from medvid_core.runtime.transfers import send
 
-_USUAL_STEPS, _WARM_UP_STEPS, _LEARNING_RATE = 600, 20, 6e-3
+_DEFAULT_STEPS = 600
+_WARM_UP_STEPS = 20
+_LEARNING_RATE = 6e-3
 
 _AREA_WEIGHT = 0.3
 
-_LEAST_AREA = 5.0
-"""So many pixels are added to each area, so that a class that is absent or tiny does not rule the loss."""
+_AREA_SMOOTHING = 5.0
+"""This many pixels are added to each area, so that an absent or tiny class does not dominate the loss."""
 
 
 def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     """Train a network's `TemporalStage`. All processes call this, and get the weights of the main one."""
     steps = session.config.train.temporal_steps
-    steps = min(_USUAL_STEPS, session.state.step) if steps is None else steps
+    steps = min(_DEFAULT_STEPS, session.state.step) if steps is None else steps
     if not steps and not stage.strength:
         session.note("the temporal stage has had no steps and changes nothing: set train.temporal_steps to train it")
     if not steps or not any(weight.requires_grad for weight in stage.parameters()):
@@ -70,48 +73,49 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
 
 
 def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:
-    """Train the stage, and turn it off again if it does harm. Return in words what has become of it."""
-    spec, random = session.info.clip, np.random.default_rng(session.config.seed)
-    count = min(steps, session.config.train.temporal_clips)
-    learning, judging, kind = _divide_videos(session, random)
+    """Train the stage, and turn it off again if it does harm. Return a description of the outcome."""
+    spec = session.info.clip
+    random = np.random.default_rng(session.config.seed)
+    num_clips = min(steps, session.config.train.temporal_clips)
+    train_videos, val_videos, patient_noun = _split_videos(session, random)
     stage.normalisation.copy_(torch.tensor([spec.mean, spec.std]).mean(1))
     device = stage.strength.device
-    chosen = _choose_clips(learning, count, random)
-    clips = [_reduce_clip(stage, clip) for clip in _segment_clips(session, chosen, "train", device)]
+    train_ranges = _choose_clips(train_videos, num_clips, random)
+    clips = [_reduce_clip(stage, clip) for clip in _segment_clips(session, train_ranges, "train", device)]
     if not clips:
         outcome = "stays as the initial weights have it" if stage.strength else "stays off"
         return f"{outcome}: its training needs videos of at least {LEAST_FRAMES} frames"
-    if (overlap := measure_overlap(clips)) < LEAST_OVERLAP:
+    if (overlap := measure_overlap(clips)) < MIN_OVERLAP:
         nn.init.zeros_(stage.strength)
         return (
             "stays off, because the structures jump: the masks of neighbouring frames have a Dice of only "
             f"{overlap:.2f}. Each frame is segmented alone"
         )
-    trials = _choose_clips(judging, math.ceil(JUDGING_SHARE * count), random)
+    val_ranges = _choose_clips(val_videos, math.ceil(JUDGING_SHARE * num_clips), random)
     model = session.composed.model
     fit_stage(stage, clips, steps, random, session.progress, model.capturable and model.change is None)
     if (output := session.scorer.masks) and output.lesions and session.config.train.lesion_threshold != 0:
         stage.is_lesion = torch.tensor([float(name in output.lesions) for name in output.mask_classes]).to(device)
-    is_kept, evidence = judge_stage(stage, _segment_clips(session, trials, "val", device), kind)
+    is_kept, evidence = judge_stage(stage, _segment_clips(session, val_ranges, "val", device), patient_noun)
     nn.init.constant_(stage.strength, is_kept)
     return f"is kept: {evidence}" if is_kept else f"is dropped, so each frame is segmented alone: {evidence}"
 
 
-def _divide_videos(session: Session, random: Random) -> tuple[list[Case], list[Case], str]:
-    """Return the videos that the stage learns from, those that judge it, and what to call a patient of the latter.
+def _split_videos(session: Session, random: Random) -> tuple[list[Case], list[Case], str]:
+    """Return the stage's training videos, its validation videos, and the noun for the latter's patients in messages.
 
-    Without validation patients, a quarter of the training patients judge. The network has learnt their masks, which
-    favours single frames. A single patient serves both purposes, since the stage itself learns from no labels.
+    Without validation patients, a quarter of the training patients are held out. The network was trained on their
+    masks, which favours single frames. A single patient serves both purposes, since the stage itself uses no labels.
     """
-    numbers = sorted({item.case for item in session.items})
-    training = _select_usable(session.training_cases[number] for number in numbers)
+    indices = sorted({item.case for item in session.items})
+    training = _select_usable(session.training_cases[index] for index in indices)
     if validation := _select_usable(video.drop_model_labels() for video in session.data.list_used("val")):
         return training, list(harmonise_all(session.info, validation)), "validation patient"
-    drawn = _select_usable(video.drop_model_labels() for video in training)
-    left_out = divide_patients((video.group_id for video in drawn), 4, random)[0] if drawn else set()
-    if others := [video for video in training if video.group_id not in left_out]:
-        return others, [video for video in drawn if video.group_id in left_out], "left-out training patient"
-    return training, drawn, "training patient"
+    annotated = _select_usable(video.drop_model_labels() for video in training)
+    held_out = divide_patients((video.group_id for video in annotated), 4, random)[0] if annotated else set()
+    if remaining := [video for video in training if video.group_id not in held_out]:
+        return remaining, [video for video in annotated if video.group_id in held_out], "left-out training patient"
+    return training, annotated, "training patient"
 
 
 def _select_usable(videos: Iterable[Case]) -> list[Case]:
@@ -120,23 +124,23 @@ def _select_usable(videos: Iterable[Case]) -> list[Case]:
 
 def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tuple[Case, range]]:
     """Choose different clips from the videos in turn. Each holds a labelled frame, and so probably a structure."""
-    of_videos = []
-    for video in (videos[number] for number in random.permutation(len(videos))[:count]):
+    clips_by_video = []
+    for video in (videos[index] for index in random.permutation(len(videos))[:count]):
         length = min(CLIP_FRAMES, video.frames)
         starts = np.unique((list_labelled_frames(video)[0] // length * length).clip(max=video.frames - length))
-        of_videos.append([(video, range(start, start + length)) for start in random.permutation(starts)[:count]])
-    return [clip for turn in itertools.zip_longest(*of_videos) for clip in turn if clip][:count]
+        clips_by_video.append([(video, range(start, start + length)) for start in random.permutation(starts)[:count]])
+    return [clip for turn in itertools.zip_longest(*clips_by_video) for clip in turn if clip][:count]
 
 
 @torch.no_grad()
 def _segment_clips(
-    session: Session, clips: Sequence[tuple[Case, range]], part: str, device: torch.device
-) -> Iterator[DrawnClip]:
-    """Yield clips with the network's masks for each frame alone. Those of ``train`` teach, and others judge."""
+    session: Session, clips: Sequence[tuple[Case, range]], split: str, device: torch.device
+) -> Iterator[AnnotatedClip]:
+    """Yield clips with the network's per-frame logits, for training or validating the stage."""
     network = session.network
-    windows = choose_windows(session, part)
+    windows = choose_windows(session, split)
     output = session.scorer.masks
-    title = "clips for the temporal stage" if part == "train" else "judging the temporal stage"
+    title = "clips for the temporal stage" if split == "train" else "judging the temporal stage"
     assert output is not None
     single_frames = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
     windows = replace(windows, clips=single_frames)
@@ -148,11 +152,11 @@ def _segment_clips(
         if not samples:  # the other clips are enough
             continue
         chunks = itertools.batched(map(_hide_masks, samples), batch_size, strict=False)
-        computed = [windows.run(network, list(chunk), lambda raw: {output.name: raw[output.name]}) for chunk in chunks]
-        pixels = torch.cat([frames[:, 0] for frames, _ in computed]).to(device)
-        logits = torch.cat([outputs[output.name][:, 0] for _, outputs in computed]).to(device, torch.float32)
+        results = [windows.run(network, list(chunk), lambda raw: {output.name: raw[output.name]}) for chunk in chunks]
+        pixels = torch.cat([frames[:, 0] for frames, _ in results]).to(device)
+        logits = torch.cat([outputs[output.name][:, 0] for _, outputs in results]).to(device, torch.float32)
         mask = send(torch.cat([sample["mask"] for sample in samples]), device)
-        yield DrawnClip(video.group_id, pixels, logits, mask)
+        yield AnnotatedClip(video.group_id, pixels, logits, mask)
 
 
 def _read_frames(single_frames: ClipPlan, clip: tuple[Case, range]) -> list[Sample]:
@@ -165,22 +169,22 @@ def _read_frames(single_frames: ClipPlan, clip: tuple[Case, range]) -> list[Samp
     return []
 
 
-def _reduce_clip(stage: TemporalStage, clip: DrawnClip) -> SegmentedClip:
-    """Return a clip at the small size at which the stage learns. It is on the host, where the examples are drawn."""
+def _reduce_clip(stage: TemporalStage, clip: AnnotatedClip) -> SegmentedClip:
+    """Return a clip at the stage's low resolution, on the CPU, where the training examples are generated."""
     logits = cues.resize(cues.add_background(clip.logits), cues.MASK_SIDE)
     return SegmentedClip(stage.extract_pictures(clip.video).cpu(), logits.cpu())
 
 
 def _hide_masks(sample: Sample) -> Sample:
-    """Return a sample as scoring reads it, so that both share the network's outputs."""
+    """Return a sample without its masks, as scoring reads it, so that both hit the same entry of the output cache."""
     is_labelled = torch.zeros_like(sample["mask_labelled"])
     return sample | {"mask": torch.full_like(sample["mask"], UNLABELLED), "mask_labelled": is_labelled}
 
 
 def measure_overlap(clips: Sequence[SegmentedClip]) -> float:
     """Return the overlap of consecutive masks over all clips, as the stage measures it around each frame."""
-    masks = [cues.describe_masks(clip.logits) for clip in clips]
-    return float(cues.pool_overlap(torch.cat([cues.describe_steps(each[1:], each[:-1]) for each in masks])))
+    masks = [cues.compute_mask_cues(clip.logits) for clip in clips]
+    return float(cues.pool_overlap(torch.cat([cues.measure_mask_changes(mask[1:], mask[:-1]) for mask in masks])))
 
 
 @torch.enable_grad()
@@ -194,8 +198,8 @@ def fit_stage(
 ) -> None:
     """Train a `TemporalStage` on its device, with one example in each step.
 
-    The host draws the next example while a GPU computes. On the experimental path, it replays the steps of a stage that
-    ``is_capturable``.
+    The CPU generates the next example while a GPU computes. If experimental features are enabled and the stage
+    ``is_capturable``, the steps are replayed as CUDA graphs.
     """
     device = stage.strength.device
     nn.init.zeros_(stage.strength)
@@ -214,14 +218,14 @@ def fit_stage(
 
 
 def _take_step(stage: TemporalStage, optimizer: Muon, rate: Tensor | float, *example: Tensor) -> None:
-    """Learn from the tensors of a clean clip, followed by those of the same clip with its disturbance."""
+    """Take one training step. ``example`` holds the tensors of a clean clip, then those of its disturbed version."""
     clean = SegmentedClip(*example[:2])
     disturbed = SegmentedClip(*example[2:])
-    real = clean.logits.new_ones(1, len(clean.logits), dtype=torch.bool)
-    logits, doubt = stage.correct(disturbed.pictures, disturbed.logits, real)
-    loss = _compare_masks(logits, clean.logits.softmax(1))
-    is_disturbed = _measure_disturbance(clean, disturbed).expand_as(doubt)
-    torch.autograd.backward(loss + F.binary_cross_entropy_with_logits(doubt, is_disturbed))
+    is_real = clean.logits.new_ones(1, len(clean.logits), dtype=torch.bool)
+    logits, disturbance_logits = stage.correct(disturbed.images, disturbed.logits, is_real)
+    loss = _compute_mask_loss(logits, clean.logits.softmax(1))
+    is_disturbed = _measure_disturbance(clean, disturbed).expand_as(disturbance_logits)
+    torch.autograd.backward(loss + F.binary_cross_entropy_with_logits(disturbance_logits, is_disturbed))
     nn.utils.clip_grad_norm_(stage.parameters(), 1.0)
     optimizer.param_groups[0]["lr"] = rate
     optimizer.step()
@@ -229,15 +233,16 @@ def _take_step(stage: TemporalStage, optimizer: Muon, rate: Tensor | float, *exa
 
 
 def _measure_disturbance(clean: SegmentedClip, disturbed: SegmentedClip) -> Tensor:
-    """Return how much the picture of the structures has changed in each frame, [T,1,1] from 0 to 1."""
-    change = (cues.describe_pictures(disturbed.pictures) - cues.describe_pictures(clean.pictures)).abs().sum(1)
-    return (4 * cues.average_over(change, 1 - cues.describe_masks(clean.logits)[:, 0])).clamp(max=1)
+    """Return how much the image of the structures has changed in each frame, [T,1,1] from 0 to 1."""
+    change = (cues.compute_image_cues(disturbed.images) - cues.compute_image_cues(clean.images)).abs().sum(1)
+    return (4 * cues.average_over(change, 1 - cues.compute_mask_cues(clean.logits)[:, 0])).clamp(max=1)
 
 
-def _compare_masks(logits: Tensor, wanted: Tensor) -> Tensor:
-    """Return the loss of logits [T,K,h,w] that should give the wanted probabilities, and so the wanted areas."""
-    found = logits.softmax(1)
-    area, wanted_area = (each[:, 1:].sum((2, 3)) + _LEAST_AREA for each in (found, wanted))
-    pixel_error = ((found - wanted)[:, 1:].square().sum((2, 3)) / wanted_area.mean(0)).mean()
-    area_error = (area / wanted_area).log().abs().mean()  # it is relative, so the smallest area counts fully
-    return F.cross_entropy(logits, wanted) + pixel_error + _AREA_WEIGHT * area_error
+def _compute_mask_loss(logits: Tensor, target: Tensor) -> Tensor:
+    """Return the loss of logits [T,K,h,w] against target probabilities: cross-entropy, pixel error and area error."""
+    predicted = logits.softmax(1)
+    area = predicted[:, 1:].sum((2, 3)) + _AREA_SMOOTHING
+    target_area = target[:, 1:].sum((2, 3)) + _AREA_SMOOTHING
+    pixel_error = ((predicted - target)[:, 1:].square().sum((2, 3)) / target_area.mean(0)).mean()
+    area_error = (area / target_area).log().abs().mean()  # it is relative, so the smallest area counts fully
+    return F.cross_entropy(logits, target) + pixel_error + _AREA_WEIGHT * area_error

@@ -1,4 +1,4 @@
-"""Choose the threshold for a rate of false alarms, from the normal time of patients who were left out."""
+"""Choose the anomaly threshold for a given false alarm rate, from the normal video of held-out patients."""
 
 import math
 from collections import defaultdict
@@ -10,8 +10,8 @@ import numpy as np
 from scipy.ndimage import maximum_filter1d
 from torch import nn
 
-from medvid.evaluation.alarms import find_normal_time, need_alarms
-from medvid.fitting.patients import LeftOut, predict_validation
+from medvid.evaluation.alarms import find_normal_time, list_alarm_metrics
+from medvid.fitting.patients import HeldOutPredictions, predict_validation
 from medvid.fitting.session import Session
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.segments import FrameClock
@@ -21,62 +21,66 @@ from medvid_core.models.info import ModelInfo
 from medvid_core.tasks import task_of
 
 _UNSEEN_ALARMS = 3
-"""Added to every count. By the rule of three, a time without any alarm rules out only more than three."""
+"""Added to every count of alarms. By the rule of three, observing none only rules out a mean above three."""
 
-_MOMENT_S = 10
-"""A moment is a peak that has no higher score within so many seconds. A short clip has one."""
+_PEAK_RADIUS_S = 10
+"""A peak is a score with no higher score within this many seconds. A short clip has one peak."""
 
-_MOST_ODD, _MOST_ALARMED = 5, 0.2
-"""So many of the highest normal moments do not count for the threshold. They are fewer, but at least one, if more than
-this share of new normal moments would then raise an alarm."""
+_MAX_OUTLIER_PEAKS = 5
+_MAX_ALARMED_FRACTION = 0.2
+"""Up to `_MAX_OUTLIER_PEAKS` of the highest normal peaks are ignored as outliers. Fewer, but at least one, are
+ignored if more than `_MAX_ALARMED_FRACTION` of new normal peaks would otherwise raise an alarm."""
 
-_POINTS, _HIGHEST_RATE = 60, 3600.0
+_NUM_CURVE_POINTS = 60
+_MAX_RATE_PER_HOUR = 3600.0
 
 
 @dataclass(frozen=True)
 class AlarmCurve:
-    """Falling thresholds, each with the false alarms an hour that so many left-out patients support."""
+    """Pairs of threshold and false alarms per hour, by falling threshold, estimated on so many held-out patients."""
 
     points: Sequence[tuple[float, float]]
     patients: float
 
     @classmethod
     def find(cls, info: ModelInfo, output: str) -> AlarmCurve | None:
-        """Return the curve of a model. One of release 0.6.0 knows a single point."""
+        """Return the curve of a model. A model from release 0.6.0 has only a single point."""
         if (rule := AlarmRule.find(info.alarms, output)) is None:
             return None
         return cls(info.alarm_curves.get(output) or ((rule.threshold, rule.false_alarms_per_hour),), rule.patients)
 
     def choose_by_rate(self, wanted_per_hour: float) -> AlarmRule:
-        """Return the lowest threshold that supports a rate, or else the highest one, which is not armed."""
+        """Return the lowest threshold that meets a false alarm rate; if none does, the highest one, disarmed."""
         supported = [point for point in self.points if point[1] <= wanted_per_hour]
         return AlarmRule(*min(supported, default=self.points[0]), self.patients, is_armed=bool(supported))
 
     def choose_by_threshold(self, threshold: float) -> AlarmRule:
         """Return the rule of a threshold, with the rate of the next point that is no higher."""
-        rate = next((rate for lower, rate in self.points if lower <= threshold), _HIGHEST_RATE)
+        rate = next((rate for lower, rate in self.points if lower <= threshold), _MAX_RATE_PER_HOUR)
         return AlarmRule(threshold, rate, self.patients)
 
 
-def fit_thresholds(session: Session, left_out: LeftOut) -> dict[str, Any]:
-    """Return the thresholds of the session's network and their curves, and say what these cannot promise."""
-    found = choose_thresholds(session, session.network, left_out, "alarm thresholds")
-    if found["alarm_curves"] and session.reported_split != "test":
+def fit_thresholds(session: Session, held_out: HeldOutPredictions) -> dict[str, Any]:
+    """Return the alarm thresholds of the session's network and their curves, and warn if there is no test split."""
+    thresholds = choose_thresholds(session, session.network, held_out, "alarm thresholds")
+    if thresholds["alarm_curves"] and session.reported_split != "test":
         session.note("there are no test cases, so false alarms are counted on cases that have chosen the threshold")
-    return found
+    return thresholds
 
 
-def choose_thresholds(session: Session, model: nn.Module, left_out: LeftOut, title: str) -> dict[str, Any]:
-    """Use the validation cases and any left-out training videos. An inherited curve stays if it still fits."""
+def choose_thresholds(session: Session, model: nn.Module, held_out: HeldOutPredictions, title: str) -> dict[str, Any]:
+    """Fit thresholds on the validation cases and held-out training videos. An inherited curve stays if still valid."""
     outputs = [output for output in session.scorer.others if task_of(output).alarms]
     validation = predict_validation(session, model, title) if outputs else []
-    alarms, curves = {}, {}
+    alarms = {}
+    curves = {}
     for output in outputs:
-        name, task = output.name, task_of(output)
-        cases = [*validation, *left_out.get(name, ())]
-        if cases and need_alarms(session.scorer.metrics) and session.reported_split == "test":
+        name = output.name
+        task = task_of(output)
+        cases = [*validation, *held_out.get(name, ())]
+        if cases and list_alarm_metrics(session.scorer.metrics) and session.reported_split == "test":
             alarms[name] = task.choose_alarms(output, cases)
-        has_curve = model is session.network and name in session.info.alarm_curves and name not in left_out
+        has_curve = model is session.network and name in session.info.alarm_curves and name not in held_out
         curve = AlarmCurve.find(session.info, name) if has_curve else None
         if "frame" in task.alarms and (curve := curve or fit_alarm_curve(cases, name)):
             rule = curve.choose_by_rate(session.config.train.false_alarms_per_hour)
@@ -86,40 +90,47 @@ def choose_thresholds(session: Session, model: nn.Module, left_out: LeftOut, tit
 
 
 def fit_alarm_curve(cases: Sequence[ScoredCase], output: str) -> AlarmCurve | None:
-    """Return the curve from just below the oddest normal moments down to the median; None without normal time.
+    """Return the curve from just below the outlying normal peaks down to the median; None without normal video.
 
-    Each second with a high score counts as an alarm, or else one endless alarm would seem best. Each patient is judged
-    by the threshold of the others, which shows how much patients differ. Videos without a frame rate count only
-    if there are no others, and then support no rate.
+    Each second with a high score counts as an alarm; otherwise one endless alarm would seem best. Each patient's alarms
+    are counted at the threshold of the other patients, which accounts for differences between patients. Videos without
+    a frame rate are used only if there are no others, and then give the highest rate.
     """
-    timed = [case for case in cases if FrameClock(case, len(case.predicted[output])).seconds is not None]
-    by_patient, moments, hours = defaultdict[str, list[float]](list), list[float](), 0.0
-    for case in timed or cases:
+    timed_cases = [case for case in cases if FrameClock(case, len(case.predicted[output])).seconds is not None]
+    scores_by_patient = defaultdict[str, list[float]](list)
+    peaks = list[float]()
+    hours = 0.0
+    for case in timed_cases or cases:
         is_normal, borders_s = find_normal_time(case, output)
         is_normal &= np.isfinite(case.predicted[output])
         _, starts = np.unique(np.floor(borders_s[:-1][is_normal]), return_index=True)
-        of_seconds = np.maximum.reduceat(case.predicted[output][is_normal], starts)
-        by_patient[case.group_id].extend(of_seconds)
-        moments.extend(np.unique(of_seconds[of_seconds == maximum_filter1d(of_seconds, 2 * _MOMENT_S + 1)]))
+        second_scores = np.maximum.reduceat(case.predicted[output][is_normal], starts)  # the maximum of each second
+        scores_by_patient[case.group_id].extend(second_scores)
+        is_peak = second_scores == maximum_filter1d(second_scores, 2 * _PEAK_RADIUS_S + 1)
+        peaks.extend(np.unique(second_scores[is_peak]))
         hours += float(np.diff(borders_s)[is_normal].sum()) / 3600
     if not hours:
         return None
-    peaks = [np.array(own) for own in by_patient.values() if own]
-    falling = np.sort(np.concatenate(peaks))[::-1]
-    affordable = math.floor(_MOST_ALARMED * (len(moments) + 1)) - 1
-    odd = min(max(1, affordable), _MOST_ODD, len(moments) - 1)
-    first = int(np.count_nonzero(falling > sorted(moments, reverse=True)[odd])) + 1
-    ranks = np.unique(np.geomspace(first, max(first, len(falling) // 2), _POINTS).round().astype(int)) - 1
-    rates = (_count_left_out_alarms(peaks, ranks / len(falling)) + _UNSEEN_ALARMS) / hours
-    rates = rates if timed else np.full(len(ranks), _HIGHEST_RATE)
-    rounded = [float(f"{rate:.2g}") for rate in rates.clip(max=_HIGHEST_RATE)]
-    return AlarmCurve(tuple(zip(falling[ranks].tolist(), rounded, strict=True)), len(peaks))
+    patient_scores = [np.array(scores) for scores in scores_by_patient.values() if scores]
+    descending = np.sort(np.concatenate(patient_scores))[::-1]
+    affordable_outliers = math.floor(_MAX_ALARMED_FRACTION * (len(peaks) + 1)) - 1
+    num_outliers = min(max(1, affordable_outliers), _MAX_OUTLIER_PEAKS, len(peaks) - 1)
+    highest_threshold = sorted(peaks, reverse=True)[num_outliers]
+    first_rank = int(np.count_nonzero(descending > highest_threshold)) + 1
+    last_rank = max(first_rank, len(descending) // 2)
+    ranks = np.unique(np.geomspace(first_rank, last_rank, _NUM_CURVE_POINTS).round().astype(int)) - 1
+    rates = (_count_held_out_alarms(patient_scores, ranks / len(descending)) + _UNSEEN_ALARMS) / hours
+    if not timed_cases:
+        rates = np.full(len(ranks), _MAX_RATE_PER_HOUR)
+    rounded_rates = [float(f"{rate:.2g}") for rate in rates.clip(max=_MAX_RATE_PER_HOUR)]
+    return AlarmCurve(tuple(zip(descending[ranks].tolist(), rounded_rates, strict=True)), len(patient_scores))
 
 
-def _count_left_out_alarms(peaks: list[Floats], shares: Floats) -> Floats:
-    """Count the seconds that are higher than all but each of these shares of the other patients' seconds."""
-    counts = np.zeros(len(shares))
-    for number, own in enumerate(peaks):
-        others = peaks[:number] + peaks[number + 1 :]
-        counts += (own[:, None] > np.quantile(np.concatenate(others or peaks), 1 - shares, method="higher")).sum(0)
+def _count_held_out_alarms(patient_scores: list[Floats], fractions: Floats) -> Floats:
+    """For each fraction, count the seconds that exceed the other patients' quantile ``1 - fraction``."""
+    counts = np.zeros(len(fractions))
+    for index, scores in enumerate(patient_scores):
+        other_scores = patient_scores[:index] + patient_scores[index + 1 :]
+        thresholds = np.quantile(np.concatenate(other_scores or patient_scores), 1 - fractions, method="higher")
+        counts += (scores[:, None] > thresholds).sum(0)
     return counts

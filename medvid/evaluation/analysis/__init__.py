@@ -1,1 +1,1 @@
-"""What scored cases show: intervals, contrasts, subgroups, calibration and shortcuts; and which videos are unusual."""
+"""Analyses of scored cases: confidence intervals, model comparisons, subgroups, calibration and shortcuts."""

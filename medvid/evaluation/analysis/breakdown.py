@@ -1,4 +1,4 @@
-"""The results of a model in subsets of the cases: by vendor, view, site, or any other column of the data."""
+"""Subgroup analysis: a model's results by vendor, view, site, or any other column of the data."""
 
 import math
 from collections.abc import Collection, Mapping, Sequence
@@ -8,7 +8,7 @@ from medvid.evaluation.analysis.contrast import Metrics, RunsCase, Scores, gaps_
 from medvid.evaluation.best_threshold import at_best_thresholds
 from medvid.evaluation.findings import FEWEST_PATIENTS, findings, has_findings
 from medvid.evaluation.results import Results, Row, Value
-from medvid.evaluation.scorer import unseen_classes
+from medvid.evaluation.scorer import list_unseen_classes
 from medvid.evaluation.subgroups import UNKNOWN
 from medvid.statistics.intervals import RESAMPLES, Interval
 from medvid.system.file_names import natural_key
@@ -17,19 +17,21 @@ from medvid_core.metrics import CaseMetric
 from medvid_core.specs import OutputSpec
 
 ALL = "(all)"
-_SMALL = f"a test set of fewer than {FEWEST_PATIENTS} patients: its score says little about other patients"
+_SMALL_TEST_SET_WARNING = (
+    f"a test set of fewer than {FEWEST_PATIENTS} patients: its score says little about other patients"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Part(Row):
-    """The results on the cases whose value in the column is `label`. It lacks those that have too few patients.
+    """The results on the cases whose value in the column is `label`. Values with too few patients are omitted.
 
     Attributes:
-        cases: the rows of those cases that could be scored.
-        unseen: the classes missing in all of them, about which the values say nothing.
-        gaps: every metric minus that of all other cases, if neither side has too few patients.
-        positive: by ``output/finding``, the number of cases that have it; None if there are too few.
-        caution: what speaks against the values of a small test set.
+        cases: the rows of the subgroup's cases that could be scored.
+        unseen: the classes that occur in none of them, and which the values therefore do not cover.
+        gaps: for each metric, the subgroup's value minus that of all other cases, if both have enough patients.
+        positive: by ``output/finding``, the number of positive cases; None if there are too few.
+        caution: a warning if this is a small test set.
     """
 
     cases: Sequence[CaseRow]
@@ -46,7 +48,7 @@ class Part(Row):
 
 @dataclass(frozen=True, kw_only=True)
 class Breakdown(Results[Part]):
-    """Results by the values of a ``column``. All cases come first, and the largest gap in the headline last."""
+    """Results by the values of ``column``: first all cases, then the subgroups by rising gap in the headline metric."""
 
     column: str
 
@@ -71,45 +73,53 @@ def break_down(
         metrics: metrics of the rows.
         higher_is_better: by name of the metric.
         resamples: number of bootstrap resamples, for metrics that are not means.
-        test_sets: the values that name a whole test set. It is scored however small it is, as it would be alone.
+        test_sets: the values that name a whole test set. Such a set is scored even if it has few patients.
     """
     outputs = list({output.name: output for metric in metrics for output in metric.outputs}.values())
-    kinds = sorted(set(values), key=lambda value: (value == UNKNOWN, natural_key(value)))
+    labels = sorted(set(values), key=lambda value: (value == UNKNOWN, natural_key(value)))
     scored = [(value, row) for value, row in zip(values, rows, strict=True) if row["scored_frames"]]
     columns = list(dict.fromkeys(name for _, row in scored for name, cell in row.items() if isinstance(cell, float)))
 
-    def list_cases(chosen: Sequence[CaseRow]) -> list[RunsCase]:
-        scores = [{name: row.get(name, math.nan) for name in columns} for row in chosen]
-        scores = at_best_thresholds(metrics, scores, [row.curves for row in chosen])  # each part has its own
-        pairs = zip(chosen, scores, strict=True)
-        return [RunsCase(row["case_id"], row["group_id"], (own,), (row.scored,)) for row, own in pairs]
+    def list_cases(case_rows: Sequence[CaseRow]) -> list[RunsCase]:
+        scores = [{name: row.get(name, math.nan) for name in columns} for row in case_rows]
+        # Each subgroup gets its own best threshold.
+        scores = at_best_thresholds(metrics, scores, [row.curves for row in case_rows])
+        pairs = zip(case_rows, scores, strict=True)
+        return [RunsCase(row["case_id"], row["group_id"], (case_scores,), (row.scored,)) for row, case_scores in pairs]
 
-    def score_part(kind: str) -> Part:
-        inside = [row for value, row in scored if value == kind]
-        outside = [row for value, row in scored if value != kind]
-        is_test_set = kind in test_sets
+    def score_subgroup(label: str) -> Part:
+        inside = [row for value, row in scored if value == label]
+        outside = [row for value, row in scored if value != label]
+        is_test_set = label in test_sets
         if _count_patients(inside) < (1 if is_test_set else FEWEST_PATIENTS):
-            return Part(kind, {}, cases=inside)
+            return Part(label, {}, cases=inside)
         cases = list_cases(inside)
         scores = Scores(cases, metrics, higher_is_better, resamples).estimate_values()
         reliable = _drop_rare_findings(scores, inside, metrics)
-        part = _make_part(kind, inside, scores if is_test_set else reliable, outputs)
-        if part.patients < FEWEST_PATIENTS:
-            return replace(part, caution=_SMALL)
+        subgroup = _make_subgroup(label, inside, scores if is_test_set else reliable, outputs)
+        if subgroup.patients < FEWEST_PATIENTS:
+            return replace(subgroup, caution=_SMALL_TEST_SET_WARNING)
         if not reliable or _count_patients(outside) < FEWEST_PATIENTS:
-            return part
+            return subgroup
         gaps = _drop_rare_findings(gaps_of(cases, list_cases(outside), metrics, resamples), outside, metrics)
-        return replace(part, gaps={name: gap for name, gap in gaps.items() if name in reliable})
+        return replace(subgroup, gaps={name: gap for name, gap in gaps.items() if name in reliable})
 
-    every = [row for _, row in scored]
-    of_all = Scores(list_cases(every), metrics, higher_is_better, resamples).estimate_values()
-    whole = _make_part(ALL, every, of_all, outputs)
+    all_rows = [row for _, row in scored]
+    overall_values = Scores(list_cases(all_rows), metrics, higher_is_better, resamples).estimate_values()
+    all_cases = _make_subgroup(ALL, all_rows, overall_values, outputs)
     directions = {metric.name: higher_is_better[metric.name] for metric in metrics}
     overall = Breakdown(
-        column=column, rows=[whole], metrics=directions, outputs=outputs, cases=len(every), patients=whole.patients
+        column=column,
+        rows=[all_cases],
+        metrics=directions,
+        outputs=outputs,
+        cases=len(all_rows),
+        patients=all_cases.patients,
     )
-    parts = sorted(map(score_part, kinds), key=lambda part: _measure_gap(part.gaps.get(overall.headline)))
-    return replace(overall, rows=[whole, *parts])
+    subgroups = sorted(
+        map(score_subgroup, labels), key=lambda subgroup: _measure_gap(subgroup.gaps.get(overall.headline))
+    )
+    return replace(overall, rows=[all_cases, *subgroups])
 
 
 def _count_patients(rows: Sequence[CaseRow]) -> int:
@@ -117,26 +127,31 @@ def _count_patients(rows: Sequence[CaseRow]) -> int:
 
 
 def _measure_gap(gap: Interval | None) -> float:
+    """Return the sort key of a gap: its absolute value, or -1 if it is undefined."""
     return -1 if gap is None or math.isnan(gap.value) else round(abs(gap.value), 12)
 
 
-def _make_part(value: str, rows: Sequence[CaseRow], values: Mapping[str, Value], outputs: Sequence[OutputSpec]) -> Part:
+def _make_subgroup(
+    value: str, rows: Sequence[CaseRow], values: Mapping[str, Value], outputs: Sequence[OutputSpec]
+) -> Part:
     positive = {
-        f"{output.name}/{one.name}": int(one.y.sum()) if one.enough or value == ALL else None
+        f"{output.name}/{finding.name}": int(finding.y.sum()) if finding.enough or value == ALL else None
         for output in filter(has_findings, outputs)
-        for one in findings(output, [row.scored for row in rows if row.scored])
+        for finding in findings(output, [row.scored for row in rows if row.scored])
     }
-    return Part(value, values, cases=rows, unseen=unseen_classes(rows, outputs) if values else (), positive=positive)
+    return Part(
+        value, values, cases=rows, unseen=list_unseen_classes(rows, outputs) if values else (), positive=positive
+    )
 
 
 def _drop_rare_findings[T](values: Mapping[str, T], rows: Sequence[CaseRow], metrics: Metrics) -> dict[str, T]:
     """Drop the values of a finding with too few patients, and all values of an output that has no other findings."""
-    kept = dict(values)
+    reliable = dict(values)
     for metric in (metric for metric in metrics if isinstance(metric, CaseMetric)):
         for output in filter(has_findings, metric.outputs):
-            each = findings(output, [row.scored for row in rows if row.scored])
-            rare = tuple(f"/{one.name}" for one in each if not one.enough)
+            output_findings = findings(output, [row.scored for row in rows if row.scored])
+            rare_suffixes = tuple(f"/{finding.name}" for finding in output_findings if not finding.enough)
             for name in (name for name in values if f"{name}/".startswith(f"{metric.column(output)}/")):
-                if len(rare) == len(each) or name.endswith(rare):
-                    del kept[name]
-    return kept
+                if len(rare_suffixes) == len(output_findings) or name.endswith(rare_suffixes):
+                    del reliable[name]
+    return reliable

@@ -1,4 +1,4 @@
-"""What an evaluation finds out about probabilities, as plain data: ``probabilities`` in ``summary.json``.
+"""Calibration, operating points and decision curves of an evaluation: the entry ``probabilities`` of ``summary.json``.
 
 A measured value is ``[value, low, high]``, with its 95 % interval over patients; NaN where undefined.
 """
@@ -30,103 +30,135 @@ Plain = dict[str, Any]
 
 RESAMPLES = 1000
 MEASURES = (ece, adaptive_ece, brier, intercept, slope, auroc)
-RISKS = np.arange(1, 100) / 100
+RISK_THRESHOLDS = np.arange(1, 100) / 100
 """The thresholds of a decision curve."""
 NO_FIT = "not calibrated"
 """The ``method`` of an output for which the model holds no calibration."""
+_MAX_UNDEFINED_FRACTION = 0.05
+"""A value gets no interval if it is undefined in more than this fraction of the bootstrap resamples."""
 
 
 def assess(scored: Scored) -> list[Plain]:
     """Return an entry for every finding of every output that has probabilities for whole cases."""
     cases = [row.scored for row in scored.rows if row["scored_frames"] and row.scored]
     outputs = filter(has_findings, scored.scorer.outputs)
-    each = [(output, finding) for output in outputs for finding in findings(output, cases)]
-    if not each:
+    output_findings = [(output, finding) for output in outputs for finding in findings(output, cases)]
+    if not output_findings:
         return []
     with scored.progress:
-        return [_entry(scored, output, one, cases) for output, one in scored.progress.track(each, "probabilities")]
+        return [
+            _assess_finding(scored, output, finding, cases)
+            for output, finding in scored.progress.track(output_findings, "probabilities")
+        ]
 
 
 @dataclass(frozen=True)
-class _Carried:
-    """What a finding keeps from validation; ``prior`` [K] is None unless its probability is calibrated."""
+class _ValidationFit:
+    """What was fitted for a finding on the validation cases.
+
+    Attributes:
+        method: a description of the calibration.
+        prior: the class prevalences [K] that the calibration assumes; None if the probability is not calibrated.
+        thresholds: the decision thresholds, by the rule that chose them.
+    """
 
     method: str
     prior: Floats | None = None
     thresholds: Mapping[str, float] = field(default_factory=dict)
 
 
-def _from_validation(scored: Scored, output: OutputSpec, column: int) -> _Carried:
-    """Trace a scored probability back to the model's own, which a mapping may have renamed, moved or merged."""
+def _find_validation_fit(scored: Scored, output: OutputSpec, column: int) -> _ValidationFit:
+    """Return the fit of a scored probability. A class mapping may have renamed, reordered or merged the model's."""
     info = describe(scored.model)
     matching = scored.scorer.matching
     fit = next((fit for fit in info.calibration if fit.output == output.name), None)
     if fit is None:
-        return _Carried(NO_FIT)
+        return _ValidationFit(NO_FIT)
 
-    def mapped(values: Floats) -> Floats:
+    def map_classes(values: Floats) -> Floats:
         return matching.convert({output.name: torch.tensor(values)})[output.name].numpy() if matching else values
 
-    own = next(own for own in info.outputs if own.name == output.name)
-    source, *merged = np.flatnonzero(mapped(np.eye(len(fit.prior)))[:, column]).tolist()
-    label = task_of(own).labels(own)[source]
-    prior = None if label in fit.unfitted else mapped(np.array(fit.prior))
+    model_output = next(candidate for candidate in info.outputs if candidate.name == output.name)
+    source, *merged = np.flatnonzero(map_classes(np.eye(len(fit.prior)))[:, column]).tolist()
+    label = task_of(model_output).labels(model_output)[source]
+    prior = None if label in fit.unfitted else map_classes(np.array(fit.prior))
     if not merged:
-        return _Carried(method(fit, own, source), prior, fit.thresholds.get(label, {}))
-    if are_shares(own):
-        return _Carried(f"{method(fit, own, source)}; merged classes have no threshold from validation", prior)
-    return _Carried("not calibrated: it is the largest probability of several merged labels")
+        return _ValidationFit(describe_calibration(fit, model_output, source), prior, fit.thresholds.get(label, {}))
+    if are_shares(model_output):
+        return _ValidationFit(
+            f"{describe_calibration(fit, model_output, source)}; merged classes have no threshold from validation",
+            prior,
+        )
+    return _ValidationFit("not calibrated: it is the largest probability of several merged labels")
 
 
-def _entry(scored: Scored, output: OutputSpec, finding: Finding, cases: Sequence[ScoredCase]) -> Plain:
+def _assess_finding(scored: Scored, output: OutputSpec, finding: Finding, cases: Sequence[ScoredCase]) -> Plain:
     counts = {"cases": len(finding.y), "patients": len(set(finding.patients)), "positive": int(finding.y.sum())}
     entry: Plain = {"output": output.name, "finding": finding.name, **counts, "too_few": not finding.enough}
     if not finding.enough:
         return entry
     settings = scored.scorer.settings
-    known = _from_validation(scored, output, finding.column)
-    entry["method"] = known.method
-    entry["operating_points"] = operating_points(finding, known.thresholds, settings.prevalence)
-    if known.prior is None:
-        return entry | {"uncalibrated": reliability(finding)}
-    raw = [replace(case, predicted=case.uncalibrated) for case in cases]
-    entry["uncalibrated"] = reliability(findings(output, raw, both=True)[finding.column])
-    entry["calibrated"] = reliability(finding)
-    entry["prevalence"] = _prevalence(finding, known.prior, together(cases, output)[0] if are_shares(output) else None)
+    validation_fit = _find_validation_fit(scored, output, finding.column)
+    entry["method"] = validation_fit.method
+    entry["operating_points"] = operating_points(finding, validation_fit.thresholds, settings.prevalence)
+    if validation_fit.prior is None:
+        return entry | {"uncalibrated": compute_reliability(finding)}
+    uncalibrated_cases = [replace(case, predicted=case.uncalibrated) for case in cases]
+    entry["uncalibrated"] = compute_reliability(
+        findings(output, uncalibrated_cases, keep_normal_class=True)[finding.column]
+    )
+    entry["calibrated"] = compute_reliability(finding)
+    entry["prevalence"] = _estimate_prevalence(
+        finding, validation_fit.prior, together(cases, output)[0] if are_shares(output) else None
+    )
     if settings.consecutive:
         entry["decision_curve"] = {
-            "threshold": RISKS.tolist(),
-            "model": decisions.net_benefit(finding.p, finding.y, RISKS).tolist(),
-            "treat_all": decisions.net_benefit(np.ones_like(finding.p), finding.y, RISKS).tolist(),
+            "threshold": RISK_THRESHOLDS.tolist(),
+            "model": decisions.net_benefit(finding.p, finding.y, RISK_THRESHOLDS).tolist(),
+            "treat_all": decisions.net_benefit(np.ones_like(finding.p), finding.y, RISK_THRESHOLDS).tolist(),
         }
     return entry
 
 
-def _measured(finding: Finding, measure: Callable[[Floats, Bools], Mapping[str, float]], **shares: Bools) -> Plain:
-    """Return values with intervals, unless over 5 % of resamples have none. ``shares`` mark the cases that count."""
-    found = bootstrap_places(finding.patients, lambda drawn: measure(finding.p[drawn], finding.y[drawn]), RESAMPLES)
-    found |= {name: bound_share(found[name], len(set(finding.patients[among]))) for name, among in shares.items()}
-    return {
-        name: [i.value, i.low, i.high] if i.undefined <= 0.05 else [i.value, math.nan, math.nan]
-        for name, i in found.items()
-    }
+def _bootstrap_measures(
+    finding: Finding, measure: Callable[[Floats, Bools], Mapping[str, float]], **denominators: Bools
+) -> Plain:
+    """Return ``[value, low, high]`` of each measure, bootstrapped over patients.
+
+    ``denominators`` gives, for each measure that is a proportion, a mask [N] of the cases that it is computed from.
+    """
+    intervals = bootstrap_places(
+        finding.patients, lambda indices: measure(finding.p[indices], finding.y[indices]), RESAMPLES
+    )
+    for name, is_counted in denominators.items():
+        intervals[name] = bound_share(intervals[name], len(set(finding.patients[is_counted])))
+    estimates = {}
+    for name, interval in intervals.items():
+        if interval.undefined <= _MAX_UNDEFINED_FRACTION:
+            estimates[name] = [interval.value, interval.low, interval.high]
+        else:
+            estimates[name] = [interval.value, math.nan, math.nan]
+    return estimates
 
 
-def reliability(finding: Finding) -> Plain:
+def compute_reliability(finding: Finding) -> Plain:
     """Return the `MEASURES`, and the occupied ``bins`` of a reliability diagram, with Wilson's intervals over cases."""
     bins = bins_of(finding.p)
-    found = []
-    for number in np.unique(bins).tolist():
-        p = finding.p[bins == number]
-        y = finding.y[bins == number]
+    occupied_bins = []
+    for bin_index in np.unique(bins).tolist():
+        p = finding.p[bins == bin_index]
+        y = finding.y[bins == bin_index]
         observed = [float(y.mean()), *find_wilson_ends(float(y.mean()), len(y))]
-        found.append({"bin": number, "cases": len(p), "predicted": float(p.mean()), "observed": observed})
-    measured = _measured(finding, lambda p, y: {measure.__name__: measure(p, y) for measure in MEASURES})
-    return measured | {"ece_by_chance": ece_by_chance(finding.p, _group_by_truth(finding)), "bins": found}
+        occupied_bins.append({"bin": bin_index, "cases": len(p), "predicted": float(p.mean()), "observed": observed})
+    measures = _bootstrap_measures(finding, lambda p, y: {measure.__name__: measure(p, y) for measure in MEASURES})
+    return measures | {"ece_by_chance": ece_by_chance(finding.p, _group_by_truth(finding)), "bins": occupied_bins}
 
 
 def _group_by_truth(finding: Finding) -> Integers | None:
-    """Return the number of each case's patient [N] if the finding belongs to patients; None if it varies in them."""
+    """Return each case's patient index [N] if the finding is a property of patients; None if it varies within them.
+
+    It counts as such if fewer than half as many patients have mixed labels as independent labels would give.
+    """
     patients = np.unique(finding.patients, return_inverse=True)[1]
     mixed_count = len(np.intersect1d(patients[finding.y], patients[~finding.y]))
     prevalence = finding.y.mean()
@@ -136,46 +168,51 @@ def _group_by_truth(finding: Finding) -> Integers | None:
 
 
 def operating_points(finding: Finding, thresholds: Mapping[str, float], prevalence: float | None) -> list[Plain]:
-    """Return the results at thresholds from validation, by rule; last, without intervals, the best possible one."""
-    named = {f"@{prevalence:g}": prevalence} if prevalence else {}
+    """Return sensitivity, specificity, PPV and NPV at each threshold chosen on the validation cases.
 
-    def at(p: Floats, y: Bools, threshold: float) -> dict[str, float]:
+    The last entry, without intervals, uses the best threshold for the scored cases themselves (Youden's index).
+    """
+    assumed_prevalences = {f"@{prevalence:g}": prevalence} if prevalence else {}
+
+    def compute_rates(p: Floats, y: Bools, threshold: float) -> dict[str, float]:
         rates = decisions.rates(p, y, threshold)
-        found = dict(zip(("sensitivity", "specificity"), rates, strict=True))
-        for where, share in {"": float(y.mean()), **named}.items():
-            found[f"ppv{where}"], found[f"npv{where}"] = decisions.predictive_values(*rates, share)
-        return found
+        metrics = dict(zip(("sensitivity", "specificity"), rates, strict=True))
+        for suffix, positive_fraction in {"": float(y.mean()), **assumed_prevalences}.items():
+            metrics[f"ppv{suffix}"], metrics[f"npv{suffix}"] = decisions.predictive_values(*rates, positive_fraction)
+        return metrics
 
-    def carried(rule: str, threshold: float) -> Plain:
-        is_called = finding.p >= threshold
-        shares = {"sensitivity": finding.y, "specificity": ~finding.y, "ppv": is_called, "npv": ~is_called}
-        values = _measured(finding, lambda p, y: at(p, y, threshold), **shares)
+    def evaluate_rule(rule: str, threshold: float) -> Plain:
+        is_positive = finding.p >= threshold
+        denominators = {"sensitivity": finding.y, "specificity": ~finding.y, "ppv": is_positive, "npv": ~is_positive}
+        values = _bootstrap_measures(finding, lambda p, y: compute_rates(p, y, threshold), **denominators)
         return {"rule": rule, "chosen_on": "validation", "threshold": threshold, "values": values}
 
-    best = decisions.youden(finding.p, finding.y)
-    values = {name: [value, math.nan, math.nan] for name, value in at(finding.p, finding.y, best).items()}
-    own = {"rule": "best possible", "chosen_on": "these cases", "threshold": best, "values": values}
-    return [*(carried(rule, threshold) for rule, threshold in thresholds.items()), own]
+    best_threshold = decisions.youden(finding.p, finding.y)
+    values = {
+        name: [value, math.nan, math.nan] for name, value in compute_rates(finding.p, finding.y, best_threshold).items()
+    }
+    best_point = {"rule": "best possible", "chosen_on": "these cases", "threshold": best_threshold, "values": values}
+    return [*(evaluate_rule(rule, threshold) for rule, threshold in thresholds.items()), best_point]
 
 
-def _prevalence(finding: Finding, prior: Floats, classes: Floats | None) -> Plain:
-    """Estimate the prevalence without the ground truth; ``classes``: all probabilities [N,K], if they add up to 1."""
+def _estimate_prevalence(finding: Finding, prior: Floats, probabilities: Floats | None) -> Plain:
+    """Estimate the prevalence without the ground truth. ``probabilities`` [N,K] is None for independent labels."""
     column = finding.column
-    if classes is None:
-        classes = np.stack([1 - finding.p, finding.p], 1)
+    if probabilities is None:
+        probabilities = np.stack([1 - finding.p, finding.p], 1)
         prior = np.array([1 - prior[column], prior[column]])
         column = 1
-    estimate = decisions.estimate_prevalence(classes, prior)
-    after = brier(decisions.shifted(classes, prior, estimate)[:, column], finding.y)
-    return {"assumed": float(prior[column]), "estimated": float(estimate[column]), "brier_if_shifted": after}
+    estimate = decisions.estimate_prevalence(probabilities, prior)
+    shifted_brier = brier(decisions.shifted(probabilities, prior, estimate)[:, column], finding.y)
+    return {"assumed": float(prior[column]), "estimated": float(estimate[column]), "brier_if_shifted": shifted_brier}
 
 
-def method(fit: Calibration, output: OutputSpec, column: int) -> str:
-    """Say how one of an output's probabilities is calibrated."""
+def describe_calibration(fit: Calibration, output: OutputSpec, column: int) -> str:
+    """Return a description of how one of an output's probabilities is calibrated."""
     label = task_of(output).labels(output)[column]
     if label in fit.unfitted:
-        why = "the model is flawless on the validation cases, or no better than chance"
-        return f"not calibrated: {why if label in fit.thresholds else 'too few validation cases'}"
+        reason = "the model is flawless on the validation cases, or no better than chance"
+        return f"not calibrated: {reason if label in fit.thresholds else 'too few validation cases'}"
     if task_of(output).several:
         return f"Platt scaling, a = {fit.intercept[column]:.3f}, b = {fit.slope[column]:.3f}"
     return f"temperature {1 / fit.slope[column]:.3f}"

@@ -1,4 +1,4 @@
-"""How well the estimate of the masks' quality agrees with their true Dice."""
+"""Check the estimated Dice, which needs no annotation, against the true Dice."""
 
 import math
 import statistics
@@ -9,23 +9,25 @@ from medvid.formatting import as_float
 
 BAD_DICE = 0.7
 GOOD_DICE = 0.85
-"""Masks below the first should be cautioned, and masks above the second should not."""
+"""Masks with a Dice below `BAD_DICE` should be flagged as unreliable, and those above `GOOD_DICE` should not."""
 
 
 def check_estimate(rows: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-    """Count the cautions among bad and good cases, and average the errors; empty if no row has both kinds of Dice."""
-    known = [row for row in rows if math.isfinite(as_float(row.get("estimated_dice")) - as_float(row.get("dice")))]
-    if not known:
+    """Count the flagged bad and good cases, and average the errors; empty if no row has both Dice values."""
+    comparable_rows = [
+        row for row in rows if math.isfinite(as_float(row.get("estimated_dice")) - as_float(row.get("dice")))
+    ]
+    if not comparable_rows:
         return {}
-    errors = [row["estimated_dice"] - row["dice"] for row in known]
-    bad = [row.get("doubtful") == "yes" for row in known if row["dice"] < BAD_DICE]
-    good = [row.get("doubtful") == "yes" for row in known if row["dice"] > GOOD_DICE]
+    errors = [row["estimated_dice"] - row["dice"] for row in comparable_rows]
+    bad_flags = [row.get("doubtful") == "yes" for row in comparable_rows if row["dice"] < BAD_DICE]
+    good_flags = [row.get("doubtful") == "yes" for row in comparable_rows if row["dice"] > GOOD_DICE]
     return {
-        "cases": len(known),
-        "bad": len(bad),
-        "bad_cautioned": sum(bad),
-        "good": len(good),
-        "good_cautioned": sum(good),
+        "cases": len(comparable_rows),
+        "bad": len(bad_flags),
+        "bad_cautioned": sum(bad_flags),
+        "good": len(good_flags),
+        "good_cautioned": sum(good_flags),
         "mean_absolute_error": statistics.fmean(map(abs, errors)),
         "bias": statistics.fmean(errors),
     }

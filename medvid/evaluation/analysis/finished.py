@@ -40,8 +40,8 @@ class FinishedRun:
         directory: where it is.
         record: see `StoredRun.record`.
         settings: see `read_settings`.
-        splits: part → case ids.
-        info: the model.
+        splits: split → case ids.
+        info: the model's metadata.
         rows: the text of ``cases.csv`` for the scored cases, by case id.
         evaluation: the folder of its tables, if these are not its own; see `with_scores`.
     """
@@ -76,17 +76,17 @@ class FinishedRun:
 
     @property
     def data(self) -> Mapping[str, Any]:
-        """What the record says about the data."""
-        found: Mapping[str, Any] = self.record.get("dataset") or {}
-        return found
+        """The record's entry on the data set."""
+        dataset: Mapping[str, Any] = self.record.get("dataset") or {}
+        return dataset
 
     @property
     def data_name(self) -> str:
-        """What titles call its data: the folder that holds them, without its path, or else the built-in data set."""
+        """The data set's name in titles: the name of its folder, or else that of the built-in data set."""
         root = str(self.data.get("root") or "")
-        place = PureWindowsPath(root)  # it splits at the separators of all systems
-        is_file = place.suffix[1:].isalpha() and not Path(root).is_dir()
-        return (place.parent.name if is_file else place.name) or place.name or str(self.data.get("name"))
+        path = PureWindowsPath(root)  # it splits at the separators of all systems
+        is_file = path.suffix[1:].isalpha() and not Path(root).is_dir()
+        return (path.parent.name if is_file else path.name) or path.name or str(self.data.get("name"))
 
     @property
     def metrics(self) -> dict[str, bool]:
@@ -134,7 +134,7 @@ class FinishedRun:
         return shorten_name(self.info.name)
 
     def has_code_of(self, other: FinishedRun, kinds: Sequence[str] = OF_TRAINING) -> bool:
-        """Whether nothing says that the components of these kinds compute something else in another run."""
+        """Return whether the code of these kinds of components equals that of another run, as far as is recorded."""
         return have_same_code(self.trainings[0].record, other.trainings[0].record, kinds)
 
     @property
@@ -150,7 +150,7 @@ class FinishedRun:
     @property
     def tested(self) -> list[str]:
         """The ids of the cases on which the result is based."""
-        if self.record.get("studies"):  # the splits name their videos
+        if self.record.get("studies"):  # the splits list videos, but studies were scored
             return [row["case_id"] for row in self.tables.table()]
         return list(self.splits.get(str(self.record.get("split")), ()))
 
@@ -178,7 +178,7 @@ class FinishedRun:
             "metrics": find_directions(scores["metrics"]),
             "flaws": flaws | read_flaws(scores),
             "notes": list(dict.fromkeys([*self.record.get("notes", ()), *scores["notes"]])),
-            "fingerprints": {**self.record.get("fingerprints", {}), "metrics": {}},  # today's code has scored it
+            "fingerprints": {**self.record.get("fingerprints", {}), "metrics": {}},  # scored by the current code
             VALIDATED_WITH: {"metric": read_validation_metric(self.record)},
         }
         settings = {
@@ -198,8 +198,8 @@ class FinishedRun:
 
 def read_settings(directory: Path) -> dict[str, Any]:
     """Return a run's ``config.yaml`` by dotted key. Settings that are newer than the run have their plain defaults."""
-    written = read_config_file(directory / StoredRun.CONFIG)
-    return default_settings(written) | written
+    stored = read_config_file(directory / StoredRun.CONFIG)
+    return default_settings(stored) | stored
 
 
 def read_finished(directory: Path) -> FinishedRun:
@@ -247,15 +247,22 @@ def read_scored(directory: Path, outputs: Sequence[OutputSpec]) -> list[ScoredCa
     others = without_masks(outputs)
     if not others:
         return []
-    of_frames = [output.name for output in others if task_of(output).belongs_to == "frame"]
+    frame_outputs = [output.name for output in others if task_of(output).belongs_to == "frame"]
     try:
         rows = _read_rows(run)
-        parts: dict[str, list[tuple[npt.NDArray[np.int64], ScoredCase]]] = {}
-        for name, lines in itertools.groupby(run.table(run.FRAMES) if of_frames else (), lambda line: line["case_id"]):
-            while name in rows and (some := list(itertools.islice(lines, _LINES_TOGETHER))):
-                parts.setdefault(name, []).append((np.array(list(map(_frame, some))), _case(rows[name], some, others)))
+        chunks: dict[str, list[tuple[npt.NDArray[np.int64], ScoredCase]]] = {}
+        frame_lines = run.table(run.FRAMES) if frame_outputs else ()
+        for case_id, lines in itertools.groupby(frame_lines, lambda line: line["case_id"]):
+            if case_id not in rows:
+                continue
+            # Long videos are parsed in chunks, so that their text is never in memory at once.
+            while chunk_lines := list(itertools.islice(lines, _LINES_TOGETHER)):
+                frame_indices = np.array(list(map(_get_frame_index, chunk_lines)))
+                chunk = _read_case(rows[case_id], chunk_lines, others)
+                chunks.setdefault(case_id, []).append((frame_indices, chunk))
         return [
-            _join(parts[name], of_frames) if name in parts else _case(row, (), others) for name, row in rows.items()
+            _join_chunks(chunks[case_id], frame_outputs) if case_id in chunks else _read_case(row, (), others)
+            for case_id, row in rows.items()
         ]
     except KeyError as error:
         raise DataError(f"The tables in {directory} lack the column {error}. {run.how_to_rescore}") from error
@@ -264,7 +271,7 @@ def read_scored(directory: Path, outputs: Sequence[OutputSpec]) -> list[ScoredCa
 
 
 def read_with_alarms(directory: Path, outputs: Sequence[OutputSpec], record: Mapping[str, Any]) -> list[ScoredCase]:
-    """Return what `read_scored` does, with the thresholds of alarms from the run's record. The tables lack them."""
+    """Return the result of `read_scored`, with the alarm thresholds from the record, since the tables lack them."""
     alarms = record.get("alarm_thresholds") or {}
     return [dataclasses.replace(case, alarms=alarms) for case in read_scored(directory, outputs)]
 
@@ -277,53 +284,58 @@ def read_pixels(directory: Path, output: OutputSpec) -> dict[str, npt.NDArray[np
     """
     run = StoredRun(directory)
     names = output.mask_classes
-    found: dict[str, npt.NDArray[np.int64]] = {}
+    matrices: dict[str, npt.NDArray[np.int64]] = {}
     try:
         for line in run.table(run.PIXELS):
-            counts = found.setdefault(line["case_id"], np.zeros((len(names), len(names)), np.int64))
+            counts = matrices.setdefault(line["case_id"], np.zeros((len(names), len(names)), np.int64))
             counts[names.index(line["true"])] = [int(line[f"pixels/{name}"]) for name in names]
     except (KeyError, ValueError) as error:
         raise DataError(f"{run / run.PIXELS} is damaged: {error}. {run.how_to_rescore}") from error
-    return found
+    return matrices
 
 
-def _frame(line: Cells) -> int:
+def _get_frame_index(line: Cells) -> int:
     return int(line["frame"])
 
 
-def _join(parts: Sequence[tuple[npt.NDArray[np.int64], ScoredCase]], names: Sequence[str]) -> ScoredCase:
-    """Join the parts of a case, each with the numbers of its frames; ``names`` are the outputs that frames have."""
-    frames, cases = zip(*parts, strict=True)
+def _join_chunks(
+    chunks: Sequence[tuple[npt.NDArray[np.int64], ScoredCase]], frame_outputs: Sequence[str]
+) -> ScoredCase:
+    """Concatenate the chunks of a case in frame order. Each chunk comes with its frame indices."""
+    frames, cases = zip(*chunks, strict=True)
     order = np.concatenate(frames).argsort(kind="stable")
-    first = parts[0][1]
-    keys = [key for key in first.predicted if key.removesuffix(WEIGHTED) in names]
+    first_chunk = chunks[0][1]
+    keys = [key for key in first_chunk.predicted if key.removesuffix(WEIGHTED) in frame_outputs]
     predicted = {name: np.concatenate([case.predicted[name] for case in cases])[order] for name in keys}
-    true = {name: np.concatenate([case.true_frames[name] for case in cases])[order] for name in first.true_frames}
-    times_s = None if first.times_s is None else np.concatenate([case.times_s for case in cases])[order]
-    is_even = times_s is None or np.allclose(times_s * first.fps, np.arange(len(order)), rtol=0, atol=1e-3)
+    true = {name: np.concatenate([case.true_frames[name] for case in cases])[order] for name in first_chunk.true_frames}
+    times_s = None if first_chunk.times_s is None else np.concatenate([case.times_s for case in cases])[order]
+    is_evenly_spaced = times_s is None or np.allclose(
+        times_s * first_chunk.fps, np.arange(len(order)), rtol=0, atol=1e-3
+    )
     return dataclasses.replace(
-        first,
-        predicted={**first.predicted, **predicted},
+        first_chunk,
+        predicted={**first_chunk.predicted, **predicted},
         true_frames={name: values for name, values in true.items() if not np.isnan(values).all()},
-        times_s=None if is_even else times_s,
+        times_s=None if is_evenly_spaced else times_s,
     )
 
 
-def _case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec]) -> ScoredCase:
+def _read_case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec]) -> ScoredCase:
+    """Parse a case from its row of ``cases.csv`` and its lines of ``frames.csv``."""
     predicted = {}
     true = {}
     true_frames = {}
     for output in outputs:
         name = output.name
-        predicted[name], known, known_frames = task_of(output).read(output, row, frames)
-        lines = [row] if known_frames is None else frames
+        predicted[name], target, frame_targets = task_of(output).read(output, row, frames)
+        lines = [row] if frame_targets is None else frames
         if lines and lines[0].get(f"weighted/{name}/{output.classes[0]}"):
             weighted = [numbers(line, f"weighted/{name}", output.classes) for line in lines]
             predicted[name + WEIGHTED] = np.reshape(weighted, predicted[name].shape)
-        if not np.isnan(known).all():
-            true[name] = known
-        if known_frames is not None and known_frames.size:
-            true_frames[name] = known_frames
+        if not np.isnan(target).all():
+            true[name] = target
+        if frame_targets is not None and frame_targets.size:
+            true_frames[name] = frame_targets
     return ScoredCase(
         case_id=row["case_id"],
         group_id=row["group_id"],
@@ -338,6 +350,6 @@ def _case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec]) ->
 
 
 def describe_flaws(runs: Sequence[FinishedRun], flaws: Sequence[Flaw]) -> list[str]:
-    """Return sentences on those of the flaws that any run has, in the words of the first such run."""
+    """Return a sentence for each of these flaws that any run has, as the first such run recorded it."""
     recorded = ChainMap(*(read_flaws(run.record) for run in runs))
     return [f"{note[0].upper()}{note[1:]}." for flaw in flaws for note in recorded.get(flaw, ())]

@@ -1,6 +1,7 @@
-"""How a predicted number follows the true one over its range: the slope, and the error by range of the true value.
+"""Proportional bias of a regression: the slope of predicted on true values, and the error by range of the true value.
 
-A model that pulls every answer towards the mean has no bias overall, yet is wrong where it matters most.
+A model that shrinks every prediction towards the mean has no overall bias, yet is wrong for the extreme values that
+matter most.
 """
 
 import math
@@ -20,11 +21,13 @@ from medvid_core.arrays import Floats, Integers
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
-FEWEST_PATIENTS = 5
-"""With fewer, a slope has no interval."""
+MIN_PATIENTS_FOR_SLOPE = 5
+"""With fewer patients, a slope gets no confidence interval."""
 FLAT = 0.9
 """A slope gets a warning if it is below this, and significantly below 1."""
 _ROUNDING = 1e-6
+_MIN_CASES_FOR_THIRDS = 9
+_MIN_CASES_FOR_FIVE_RANGES = 50
 
 Distortion = Literal["", "flat", "pulled", "reversed"]
 """What is wrong with a slope that gets a warning.
@@ -50,18 +53,18 @@ class Range:
 
 @dataclass(frozen=True)
 class Measurement:
-    """One number over all cases in which it is known and predicted.
+    """The agreement of one predicted quantity with its true value, over all cases that have both.
 
     Attributes:
-        name: the output and number, or the column of the metric that measures it in masks.
-        from_masks: whether it is the latter.
-        overall: all cases.
-        slope: of predicted on true, by least squares.
-        low: lower end of its 95 % interval over patients; NaN if there is none.
-        high: upper end.
+        name: the output and target, or the column of the metric that measures the quantity in masks.
+        from_masks: whether it is measured in masks.
+        overall: the summary of all cases.
+        slope: of predicted on true values, by least squares.
+        low: lower bound of its 95 % interval over patients; NaN if there is none.
+        high: its upper bound.
         distortion: empty unless the slope gets a warning.
-        pulled_to_mean: whether that is ``pulled``.
-        ranges: from the lowest true values to the highest; empty for few cases.
+        pulled_to_mean: whether the distortion is ``pulled``.
+        ranges: from the lowest true values to the highest; empty if there are few cases.
     """
 
     name: str
@@ -81,23 +84,25 @@ def is_minor(name: str, from_masks: bool) -> bool:
 
 
 def measurements_of(rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]) -> list[Measurement]:
-    """Return every number in the rows of ``cases.csv``, as text or parsed, whose true values vary."""
+    """Analyse every quantity in the rows of ``cases.csv`` (as text or parsed) whose true values vary."""
     numbers = []
     patients = np.unique([str(row.get("group_id") or row.get("case_id")) for row in rows], return_inverse=True)[1]
-    for name, from_masks, *columns in _numbers(rows, outputs):
+    for name, from_masks, *columns in _find_numeric_columns(rows, outputs):
         true, predicted = (np.array([as_float(row.get(column)) for row in rows]) for column in columns)
-        known = np.isfinite(true) & np.isfinite(predicted)
-        if varies(true[known]):
-            numbers.append((name, true[known], predicted[known], patients[known], from_masks))
-    tests = max(1, sum(not is_minor(name, from_masks) for name, *_, from_masks in numbers))
-    return [measure(*number, tests=tests) for number in numbers]
+        is_known = np.isfinite(true) & np.isfinite(predicted)
+        if varies(true[is_known]):
+            numbers.append((name, true[is_known], predicted[is_known], patients[is_known], from_masks))
+    num_tests = max(1, sum(not is_minor(name, from_masks) for name, *_, from_masks in numbers))
+    return [analyse_measurement(*number, tests=num_tests) for number in numbers]
 
 
-def _numbers(rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]) -> Iterator[tuple[str, bool, str, str]]:
+def _find_numeric_columns(
+    rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]
+) -> Iterator[tuple[str, bool, str, str]]:
     """Yield the name of each number, whether it is measured in masks, and its true and predicted column."""
-    numeric = [f"true/{output.name}/" for output in outputs if task_of(output).numeric]
+    prefixes = [f"true/{output.name}/" for output in outputs if task_of(output).numeric]
     for column in dict.fromkeys(column for row in rows for column in row):
-        if f"{column}/".startswith(tuple(numeric)):
+        if f"{column}/".startswith(tuple(prefixes)):
             name = column.removeprefix("true/")
             yield name, False, column, f"predicted/{name}"
         elif column.endswith("/true"):
@@ -105,33 +110,34 @@ def _numbers(rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]) -
             yield name, True, column, f"{name}/predicted"
 
 
-def measure(
+def analyse_measurement(
     name: str, true: Floats, predicted: Floats, patients: Integers, from_masks: bool = False, tests: int = 1
 ) -> Measurement:
-    """Return slope and ranges of true and predicted values [N], given the number of each one's patient [N].
+    """Return the slope and ranges of true and predicted values [N], given the patient index of each [N].
 
     From 50 cases on, the ranges are cut at the 10th, 30th, 70th and 90th percentile; from 9 on, into thirds. The
-    chance of a false warning is shared among the ``tests`` of all numbers (Bonferroni).
+    significance level is divided by the number of ``tests`` (Bonferroni).
     """
-    value = slope(predicted, true)
-    error = _estimate_standard_error(true, predicted, patients)
-    freedom = len(np.unique(patients)) - 1
+    fitted_slope = slope(predicted, true)
+    standard_error = _estimate_standard_error(true, predicted, patients)
+    degrees_of_freedom = len(np.unique(patients)) - 1
     tail = (1 - LEVEL) / 2
-    half = error * float(special.stdtrit(freedom, 1 - tail))
-    level = min(tail, SIGNIFICANT / tests)  # never laxer than the interval that is shown
-    effective_freedom = min(freedom, _count_effective_patients(true, patients))
-    highest_slope = value + error * float(special.stdtrit(effective_freedom, 1 - level))
+    half_width = standard_error * float(special.stdtrit(degrees_of_freedom, 1 - tail))
+    alpha = min(tail, SIGNIFICANT / tests)  # never laxer than the interval that is shown
+    effective_freedom = min(degrees_of_freedom, _count_effective_patients(true, patients))
+    highest_slope = fitted_slope + standard_error * float(special.stdtrit(effective_freedom, 1 - alpha))
 
-    overall = _range(true, predicted)
+    has_interval = has_width(fitted_slope - half_width, fitted_slope + half_width)
+    overall = _summarise_range(true, predicted)
     ranges = _divide_into_ranges(true, predicted)
-    distortion = _find_distortion(value, highest_slope, overall.true, ranges)
+    distortion = _find_distortion(fitted_slope, highest_slope, overall.true, ranges)
     return Measurement(
         name=name,
         from_masks=from_masks,
         overall=overall,
-        slope=value,
-        low=value - half if has_width(value - half, value + half) else math.nan,
-        high=value + half if has_width(value - half, value + half) else math.nan,
+        slope=fitted_slope,
+        low=fitted_slope - half_width if has_interval else math.nan,
+        high=fitted_slope + half_width if has_interval else math.nan,
         distortion=distortion,
         pulled_to_mean=distortion == "pulled",
         ranges=ranges,
@@ -145,14 +151,15 @@ def _count_effective_patients(true: Floats, patients: Integers) -> float:
 
 
 def _divide_into_ranges(true: Floats, predicted: Floats) -> tuple[Range, ...]:
-    cuts = np.quantile(true, (0.1, 0.3, 0.7, 0.9) if len(true) >= 50 else (1 / 3, 2 / 3), method="lower")
+    quantiles = (0.1, 0.3, 0.7, 0.9) if len(true) >= _MIN_CASES_FOR_FIVE_RANGES else (1 / 3, 2 / 3)
+    cuts = np.quantile(true, quantiles, method="lower")
     bands = np.searchsorted(cuts, true)
-    ranges = tuple(_range(true[bands == band], predicted[bands == band]) for band in np.unique(bands))
-    return ranges if len(true) >= 9 and len(ranges) > 1 else ()
+    ranges = tuple(_summarise_range(true[bands == band], predicted[bands == band]) for band in np.unique(bands))
+    return ranges if len(true) >= _MIN_CASES_FOR_THIRDS and len(ranges) > 1 else ()
 
 
-def _find_distortion(value: float, highest_slope: float, mean: float, ranges: Sequence[Range]) -> Distortion:
-    if not (value < FLAT and highest_slope < 1):
+def _find_distortion(fitted_slope: float, highest_slope: float, mean: float, ranges: Sequence[Range]) -> Distortion:
+    if not (fitted_slope < FLAT and highest_slope < 1):
         return ""
     if highest_slope < -_ROUNDING:
         return "reversed"
@@ -161,7 +168,7 @@ def _find_distortion(value: float, highest_slope: float, mean: float, ranges: Se
     return "flat"
 
 
-def _range(true: Floats, predicted: Floats) -> Range:
+def _summarise_range(true: Floats, predicted: Floats) -> Range:
     means = (float(values.mean()) for values in (true, predicted, predicted - true, np.abs(predicted - true)))
     return Range(float(true.min()), float(true.max()), len(true), *means)
 
@@ -172,12 +179,12 @@ def _estimate_standard_error(true: Floats, predicted: Floats, patients: Integers
     x = true - true.mean()
     y = predicted - predicted.mean()
     sums = np.stack([np.bincount(patients, term) for term in (np.ones_like(x), x, y, x * x, x * y)])
-    count = sums.shape[1]
-    if count < FEWEST_PATIENTS:
+    num_patients = sums.shape[1]
+    if num_patients < MIN_PATIENTS_FOR_SLOPE:
         return math.nan
-    n, sx, sy, sxx, sxy = sums.sum(1, keepdims=True) - sums
+    n, sx, sy, sxx, sxy = sums.sum(1, keepdims=True) - sums  # the sums without each patient in turn
     spread = sxx - sx**2 / n
     if spread.min() <= 1e-9 * (x @ x):  # the slope rests on one patient
         return math.nan
     slopes = (sxy - sx * sy / n) / spread
-    return math.sqrt((count - 1) * slopes.var())
+    return math.sqrt((num_patients - 1) * slopes.var())

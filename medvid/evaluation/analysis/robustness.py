@@ -1,9 +1,10 @@
-"""Where a model breaks: its score on some test cases under changes that imitate other scanners.
+"""Robustness test: a model's score on some test cases under perturbations that imitate other scanners.
 
-The main process does this alone, while it writes the report. So no failure here can leave the others waiting.
+Only the main process runs this, while it writes the report, so a failure here cannot block the other processes.
 
-The result is ``changed_cases`` in ``run.json``. For each of the ``changes``, it holds the number of ``unanswered``
-cases, the first metric of the others, ``changed`` and ``unchanged``, and for a large loss its ``p_value``.
+The result is ``changed_cases`` in ``run.json``. For each perturbation in ``changes``, it holds the number of cases
+without a prediction (``unanswered``), the first metric of the other cases with and without the perturbation
+(``changed``, ``unchanged``), and a ``p_value`` if the drop is large.
 """
 
 import math
@@ -34,12 +35,12 @@ from medvid_core.evaluation.scoring import CaseRow, score_cases
 from medvid_core.models.build import describe
 from medvid_core.tasks import task_of
 
-_LONG = 5
-"""A case with so many times the mean number of frames comes last: a video among stills would break the budget."""
+_LONG_CASE_FACTOR = 5
+"""A case this many times longer than the mean is chosen last: one video among stills would take too much time."""
 
 
 def score_changed_cases(scored: Scored) -> dict[str, Any]:
-    """Return what a run's record gains: ``changed_cases`` if its settings ask for them, or a note if that fails."""
+    """Return new entries for a run's record: ``changed_cases`` if the test is enabled, and a note if it fails."""
     if not scored.trained or not scored.scorer.settings.changed_cases or scored.record.get("split") == "train":
         return {}
     try:
@@ -50,27 +51,29 @@ def score_changed_cases(scored: Scored) -> dict[str, Any]:
         return {"changed_cases": None, "notes": list(dict.fromkeys([*scored.record["notes"], note]))}
 
 
-def choose_cases(scored: Scored, most: int) -> list[Case]:
-    """Choose scored cases one by one: each is of the class, and then of the patient, that has come least often."""
+def choose_cases(scored: Scored, max_cases: int) -> list[Case]:
+    """Choose a diverse subset of the scored cases, greedily preferring the rarest class and then the rarest patient."""
     metric = scored.scorer.metrics[0].name
     rows = scored.rows
     order = np.random.default_rng(0).permutation(len(rows)).tolist()
-    left = {place: _list_classes(scored, rows[place]) for place in order if rows[place]["scored_frames"]}
-    classes = Counter[str]()
-    patients = Counter[str]()
-    chosen = list[int]()
+    candidates = {index: _list_classes(scored, rows[index]) for index in order if rows[index]["scored_frames"]}
+    class_counts = Counter[str]()
+    patient_counts = Counter[str]()
+    chosen_indices = list[int]()
     mean_frames = np.mean([row["scored_frames"] for row in rows])
 
-    def rank(place: int) -> tuple[int, bool, bool, int]:
-        is_long = rows[place]["scored_frames"] > _LONG * mean_frames
-        is_undefined = math.isnan(as_float(rows[place].get(metric)))
-        return min(classes[name] for name in left[place]), is_undefined, is_long, patients[rows[place]["group_id"]]
+    def rank(index: int) -> tuple[int, bool, bool, int]:
+        is_long = rows[index]["scored_frames"] > _LONG_CASE_FACTOR * mean_frames
+        is_undefined = math.isnan(as_float(rows[index].get(metric)))
+        rarest_class_count = min(class_counts[name] for name in candidates[index])
+        return rarest_class_count, is_undefined, is_long, patient_counts[rows[index]["group_id"]]
 
-    while left and len(chosen) < most:
-        chosen.append(place := min(left, key=rank))
-        classes.update(left.pop(place))
-        patients[rows[place]["group_id"]] += 1
-    return [scored.cases[place] for place in sorted(chosen)]
+    while candidates and len(chosen_indices) < max_cases:
+        best_index = min(candidates, key=rank)
+        chosen_indices.append(best_index)
+        class_counts.update(candidates.pop(best_index))
+        patient_counts[rows[best_index]["group_id"]] += 1
+    return [scored.cases[index] for index in sorted(chosen_indices)]
 
 
 def _list_classes(scored: Scored, row: CaseRow) -> list[str]:
@@ -82,13 +85,14 @@ def _list_classes(scored: Scored, row: CaseRow) -> list[str]:
 
 def _compare_changes(scored: Scored) -> dict[str, Any]:
     first, *others = scored.scorer.metrics
-    scorer = replace(scored.scorer, metrics=(first, *(each for each in others if each.name == "dice")))  # for cautions
+    dice_metrics = [other for other in others if other.name == "dice"]  # needed to check the quality estimate
+    scorer = replace(scored.scorer, metrics=(first, *dice_metrics))
     scored = replace(scored, scorer=scorer)
     info = describe(scored.model)
     cases = choose_cases(scored, scorer.settings.changed_cases)
-    usual = _score(scored, cases, scorer.clips.cache)
-    cases = [case for case in cases if case.case_id in usual]
-    results = scorer.summarise(list(usual.values())) if usual else {}
+    unchanged_rows = _score_by_id(scored, cases, scorer.clips.cache)
+    cases = [case for case in cases if case.case_id in unchanged_rows]
+    results = scorer.summarise(list(unchanged_rows.values())) if unchanged_rows else {}
     metric = first.name if first.name in results else next(iter(results), first.name)
     if not math.isfinite(results.get(metric, math.nan)):
         raise DataError(f"{metric} is undefined on the chosen cases. It may need a larger evaluate.changed_cases.")
@@ -100,9 +104,9 @@ def _compare_changes(scored: Scored) -> dict[str, Any]:
     all_rows = list[CaseRow]()
     names = [name for name in CHANGES if name != "mirrored" or not read_form(info).is_sided]
     for name in scored.progress.track(names, "changes"):
-        rows = _score_under(scored, harmonise_all(info, cases), name)
+        rows = _score_perturbed(scored, harmonise_all(info, cases), name)
         all_rows += rows.values()
-        unchanged = [usual[case_id] for case_id in rows]
+        unchanged = [unchanged_rows[case_id] for case_id in rows]
         changes[name] = _compare_rows(unchanged, list(rows.values()), summarise, scored.metrics[first.name])
         changes[name]["unanswered"] = len(cases) - len(rows)
     return {
@@ -123,20 +127,21 @@ def _compare_rows(
     summarise: Callable[[Sequence[CaseRow]], float],
     is_higher_better: bool,
 ) -> dict[str, float]:
-    """Return the metric of the same cases without and with a change, and the p-value of a large loss."""
+    """Return the metric of the same cases without and with a perturbation, and the p-value of a large drop."""
 
-    def measure_loss(indices: Integers) -> float:
-        before, after = (summarise([rows[index] for index in indices]) for rows in (unchanged, changed))
+    def measure_drop(indices: Integers) -> float:
+        before = summarise([unchanged[index] for index in indices])
+        after = summarise([changed[index] for index in indices])
         return before - after if is_higher_better else after - before
 
     entry = {"changed": summarise(changed), "unchanged": summarise(unchanged)}
     if is_large_loss(entry["unchanged"], entry["changed"], is_higher_better):
-        entry["p_value"] = find_p_of_gain([row["group_id"] for row in changed], measure_loss)
+        entry["p_value"] = find_p_of_gain([row["group_id"] for row in changed], measure_drop)
     return entry
 
 
-def _score_under(scored: Scored, cases: Sequence[Case], name: str) -> dict[str, CaseRow]:
-    """Score cases under one change. What is cached for them is never needed again, so it goes to a scratch folder."""
+def _score_perturbed(scored: Scored, cases: Sequence[Case], name: str) -> dict[str, CaseRow]:
+    """Score cases under one perturbation. Their cached frames are never reused, so they go to a scratch folder."""
     with open_private_folder(scored.scorer.clips.cache) as folder:
         changed = []
         scratch = str(folder)
@@ -144,11 +149,11 @@ def _score_under(scored: Scored, cases: Sequence[Case], name: str) -> dict[str, 
             change = partial(change_case, name=name, seed=seed)
             with suppress(DataError):  # the case counts as unanswered
                 changed.append(scored.prepare_again(case, change, scratch) if scored.prepare_again else change(case))
-        return _score(scored, changed, scratch)
+        return _score_by_id(scored, changed, scratch)
 
 
-def _score(scored: Scored, cases: Sequence[Case], cache: str) -> dict[str, CaseRow]:
-    """Return the rows of those cases that got an answer, by id."""
+def _score_by_id(scored: Scored, cases: Sequence[Case], cache: str) -> dict[str, CaseRow]:
+    """Return the rows of the cases that got a prediction, by case id."""
     scorer = replace(scored.scorer, clips=replace(scored.scorer.clips, cache=cache, frame_cache=None))
     rows = score_cases(scored.model, cases, scorer) if cases else []
     set_alarms(rows, scored.record.get("alarm_thresholds") or {})

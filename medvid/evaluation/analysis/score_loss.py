@@ -1,7 +1,9 @@
-"""When a score counts as much worse. Reports use this too, so it must not import PyTorch."""
+"""The criterion for a large drop in a score. Reports use this too, so it must not import PyTorch."""
 
-SCORE_DROP, ERROR_RISE = 0.05, 0.25
-"""A loss is large if a score falls by more than the first, or if an error grows by more than the second, as a share."""
+SCORE_DROP = 0.05
+"""A score is much worse if it falls by more than this (relative to its value, if that is above 1)."""
+ERROR_RISE = 0.25
+"""An error is much worse if it grows by more than this fraction."""
 
 
 def is_large_loss(unchanged: float, changed: float, is_higher_better: bool) -> bool:

@@ -1,4 +1,4 @@
-"""The 95 % intervals, over patients, of the results of a run, and of what it gains from seeing other frames."""
+"""95 % confidence intervals over patients, for a run's results and for its gain from temporal context."""
 
 import itertools
 import math
@@ -19,27 +19,28 @@ RESAMPLES = 500
 """Resamples of patients, for metrics that exist only for all cases together."""
 
 OF_CLASSES = ("recall", "auroc", "frame-f1")
-"""Metrics that say how well a class is found. Reports show them beside the first metric."""
+"""Metrics of how well each class is detected. Reports show them beside the first metric."""
 
-LEAST_PATIENTS = 3
-MOST_VALUES = 200_000
+MIN_PATIENTS = 3
+MAX_VALUES = 200_000
 """Fewer patients give no useful interval, and more predicted values would take minutes to resample."""
 
 
 def estimate_intervals(scored: Scored) -> dict[str, tuple[float, float]]:
     """Return intervals for the metrics that have a value in each case, for the first one, and for `OF_CLASSES`."""
     rows = [row for row in scored.rows if row["scored_frames"]]
-    values = sum(each.size for row in rows if row.scored for each in row.scored.predicted.values())
-    if len({row["group_id"] for row in rows}) < LEAST_PATIENTS or values > MOST_VALUES:
+    num_values = sum(prediction.size for row in rows if row.scored for prediction in row.scored.predicted.values())
+    if len({row["group_id"] for row in rows}) < MIN_PATIENTS or num_values > MAX_VALUES:
         return {}
-    wanted = {next(iter(scored.metrics)), *OF_CLASSES, *(name.split("/")[0] for name in rows[0])}
-    metrics = [metric for metric in scored.scorer.metrics if metric.name in wanted]
+    wanted_names = {next(iter(scored.metrics)), *OF_CLASSES, *(name.split("/")[0] for name in rows[0])}
+    metrics = [metric for metric in scored.scorer.metrics if metric.name in wanted_names]
     cases = list_cases(rows, {metric.name for metric in metrics})
-    found = Scores(cases, metrics, scored.metrics, RESAMPLES).estimate_values()
-    ends = {name: (value.low, value.high) for name, value in found.items()}
-    if (first := metrics[0]).name not in ends and len(first.outputs) > 1:
-        ends[first.name] = _estimate_mean_of_outputs(rows, first)
-    return {name: (low, high) for name, (low, high) in ends.items() if math.isfinite(high - low)}
+    estimates = Scores(cases, metrics, scored.metrics, RESAMPLES).estimate_values()
+    bounds = {name: (value.low, value.high) for name, value in estimates.items()}
+    first_metric = metrics[0]
+    if first_metric.name not in bounds and len(first_metric.outputs) > 1:
+        bounds[first_metric.name] = _estimate_mean_of_outputs(rows, first_metric)
+    return {name: (low, high) for name, (low, high) in bounds.items() if math.isfinite(high - low)}
 
 
 def _estimate_mean_of_outputs(rows: Sequence[CaseRow], metric: Metric | CaseMetric) -> tuple[float, float]:
@@ -53,7 +54,7 @@ def _estimate_mean_of_outputs(rows: Sequence[CaseRow], metric: Metric | CaseMetr
 
 
 def list_cases(rows: Sequence[CaseRow], metrics: Collection[str]) -> list[RunsCase]:
-    """Return rows in the form in which runs are compared, with the columns of some metrics."""
+    """Convert result rows to `RunsCase` objects of a single run, keeping the columns of the named metrics."""
     columns = [name for name in dict.fromkeys(name for row in rows for name in row) if name.split("/")[0] in metrics]
     return [
         RunsCase(row["case_id"], row["group_id"], ({name: as_float(row.get(name)) for name in columns},), (row.scored,))
@@ -62,33 +63,34 @@ def list_cases(rows: Sequence[CaseRow], metrics: Collection[str]) -> list[RunsCa
 
 
 def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
-    """Return both scores in the first metric, and their paired difference; None if there are not both.
+    """Compare the first metric on whole videos with that on single frames (paired); None if either is missing.
 
     A bootstrap's interval is too narrow for few patients, so it comes with the ``p_value`` of a permutation test.
     """
-    usual = {row["case_id"]: row for row in scored.rows if row["scored_frames"]}
-    alone = [row for row in scored.rows_alone if row["scored_frames"] and row["case_id"] in usual]
-    if not alone:
+    rows_by_id = {row["case_id"]: row for row in scored.rows if row["scored_frames"]}
+    single_frame_rows = [row for row in scored.rows_alone if row["scored_frames"] and row["case_id"] in rows_by_id]
+    if not single_frame_rows:
         return None
     metric = scored.scorer.metrics[0]
-    whole = [usual[row["case_id"]] for row in alone]
-    of_whole = Scores(list_cases(whole, [metric.name]), [metric], scored.metrics, RESAMPLES)
-    of_alone = Scores(list_cases(alone, [metric.name]), [metric], scored.metrics, RESAMPLES)
-    differences = of_whole.estimate_differences(of_alone)
+    video_rows = [rows_by_id[row["case_id"]] for row in single_frame_rows]
+    video_scores = Scores(list_cases(video_rows, [metric.name]), [metric], scored.metrics, RESAMPLES)
+    single_frame_scores = Scores(list_cases(single_frame_rows, [metric.name]), [metric], scored.metrics, RESAMPLES)
+    differences = video_scores.estimate_differences(single_frame_scores)
     name = metric.name if metric.name in differences else next(iter(differences))
     difference = differences[name]
-    is_mean = name in of_whole.of_cases and name in of_alone.of_cases
+    is_mean = name in video_scores.case_values and name in single_frame_scores.case_values
     if is_mean:  # the difference is of the cases that have both values
-        is_paired = ~np.isnan(of_whole.of_cases[name] - of_alone.of_cases[name])
-        whole, alone = (list(itertools.compress(rows, is_paired)) for rows in (whole, alone))
+        is_paired = ~np.isnan(video_scores.case_values[name] - single_frame_scores.case_values[name])
+        video_rows = list(itertools.compress(video_rows, is_paired))
+        single_frame_rows = list(itertools.compress(single_frame_rows, is_paired))
     if math.isnan(difference.difference):
         return None
     return {
         "metric": name,
-        "cases": len(alone),
+        "cases": len(single_frame_rows),
         "patients": difference.patients,
-        "whole": summarise(whole, [metric])[name],
-        "alone": summarise(alone, [metric])[name],
+        "whole": summarise(video_rows, [metric])[name],
+        "alone": summarise(single_frame_rows, [metric])[name],
         "difference": difference.difference,
         "low": difference.low,
         "high": difference.high,

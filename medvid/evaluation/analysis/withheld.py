@@ -1,4 +1,4 @@
-"""How many measurements of an evaluation were withheld, and why: its means say nothing about those cases."""
+"""Warnings on withheld measurements: values too unreliable to report, which therefore enter no mean."""
 
 import math
 from collections import Counter
@@ -9,16 +9,16 @@ from medvid.formatting import as_float, counted, metric_name
 from medvid.measuring.reasons import BY_CAMUS, SPECKS, SWAPPED, WITHHELD, Reason
 from medvid_core.errors import few
 
-_ORDINARY = (Reason.NO_SCALE, Reason.ONE_FRAME)
-"""Sound data often lack these, so only ``cases.csv`` says so."""
+_ORDINARY_REASONS = (Reason.NO_SCALE, Reason.ONE_FRAME)
+"""Reasons that are common even in good data. They get no warning and appear only in ``cases.csv``."""
 
 
 def reasons_of(row: Mapping[str, Any]) -> dict[str, str]:
-    """Return what each metric withheld from a case and why, apart from what sound data often lack."""
+    """Return metric → the reason why its value of a case was withheld, apart from the ordinary reasons."""
     return {
         column.removeprefix(WITHHELD): cell
         for column, cell in row.items()
-        if column.startswith(WITHHELD) and isinstance(cell, str) and cell and not cell.endswith(_ORDINARY)
+        if column.startswith(WITHHELD) and isinstance(cell, str) and cell and not cell.endswith(_ORDINARY_REASONS)
     }
 
 
@@ -28,7 +28,7 @@ def has_failed(row: Mapping[str, Any], metric: str) -> bool:
 
 
 def _lacks_prediction(row: Mapping[str, Any], value: str) -> bool:
-    """Whether the annotation of a case gives a value, such as ``ejection-fraction/edv``, and its prediction none."""
+    """Return whether a value, such as ``ejection-fraction/edv``, exists for the annotation but not the prediction."""
     has_truth = not math.isnan(as_float(row.get(f"{value}/true")))
     return has_truth and math.isnan(as_float(row.get(f"{value}/predicted")))
 
@@ -41,34 +41,35 @@ def _has_pair(row: Mapping[str, Any], value: str) -> bool:
 def withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return warnings on withheld values, exchanged frames and specks, given the scored rows of ``cases.csv``."""
     cases = list(rows)
-    found: dict[str, Counter[str]] = {}
+    reasons_by_metric: dict[str, Counter[str]] = {}
     for row in cases:
         for metric, reason in reasons_of(row).items():
-            found.setdefault(metric, Counter())[reason] += 1
-    if "ejection-fraction" in found:  # the same cases would be named twice
-        found.pop(BY_CAMUS, None)
+            reasons_by_metric.setdefault(metric, Counter())[reason] += 1
+    if "ejection-fraction" in reasons_by_metric:  # the same cases would be named twice
+        reasons_by_metric.pop(BY_CAMUS, None)
     lines = []
-    for metric, reasons in found.items():
-        each = "; ".join(f"{reason} ({count})" for reason, count in reasons.most_common())
+    for metric, reasons in reasons_by_metric.items():
+        details = "; ".join(f"{reason} ({count})" for reason, count in reasons.most_common())
         values = (metric, f"{metric}/edv")
         withheld = [row for row in cases if metric in reasons_of(row)]
-        blames_model = any(_lacks_prediction(row, value) for row in withheld for value in values)
+        is_model_failure = any(_lacks_prediction(row, value) for row in withheld for value in values)
         has_mean = any(_has_pair(row, value) for row in cases for value in values)
-        flatters = has_mean and blames_model
+        is_optimistic = has_mean and is_model_failure
         lines.append(
             f"{metric_name(metric).replace(' error', '')} from masks: values of {reasons.total()} of "
             f"{counted(len(cases), 'case')} are withheld and enter no mean"
-            f"{', so the model looks better than it is' if flatters else ''}. Reasons: {each}."
+            f"{', so the model looks better than it is' if is_optimistic else ''}. Reasons: {details}."
         )
-    if swapped := [str(row.get("case_id", "")) for row in cases if _is_swapped(row)]:
+    if swapped_ids := [str(row.get("case_id", "")) for row in cases if _is_swapped(row)]:
         lines.append(
-            f"In {counted(len(swapped), 'case')} ({few(swapped)}), the annotated ventricle is larger in the frame "
+            f"In {counted(len(swapped_ids), 'case')} ({few(swapped_ids)}), the annotated ventricle is larger in "
+            "the frame "
             "named end systole than in the one named end diastole, so the two were exchanged. Check the data."
         )
-    if specked := [str(row.get("case_id", "")) for row in cases if as_float(row.get(SPECKS)) > 0]:
+    if speckled_ids := [str(row.get("case_id", "")) for row in cases if as_float(row.get(SPECKS)) > 0]:
         lines.append(
-            f"The drawn masks of {counted(len(specked), 'case')} ({few(specked)}) have specks of a few stray pixels. "
-            f"These are not counted as lesions; the column {SPECKS} gives their number."
+            f"The drawn masks of {counted(len(speckled_ids), 'case')} ({few(speckled_ids)}) have specks of a "
+            f"few stray pixels. These are not counted as lesions; the column {SPECKS} gives their number."
         )
     return lines
 

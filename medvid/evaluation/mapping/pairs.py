@@ -1,4 +1,4 @@
-"""One output of a model beside the data's: which classes belong together, and how each kind of answer is converted."""
+"""The base class for mapping one model output to the data's: it groups matching classes and converts predictions."""
 
 import math
 import re
@@ -10,26 +10,26 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.evaluation.mapping.rules import DATA, DROP, MODEL, Rule, Rules, members
+from medvid.evaluation.mapping.rules import DATA, DROP, MODEL, Rule, Rules, list_members
 from medvid.measuring.names import build_key, term_key
 from medvid.measuring.vocabulary import folded
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, few
 from medvid_core.specs import OutputSpec
 
-_LOOSE = {"epicardium", "pah"}
-"""Aliases that data sets use for something near their term."""
+_APPROXIMATE_ALIASES = {"epicardium", "pah"}
+"""Aliases that data sets use for something close to the standard term, but not identical."""
 
 
 @dataclass
-class Group:
-    """Classes that are scored as one.
+class ClassGroup:
+    """Classes of the model and of the data that are scored as one class.
 
     Attributes:
-        name: in the results.
-        model: the places of the model's classes among its `members`.
-        data: likewise of the data's.
-        rules: those that made it.
+        name: its name in the results.
+        model: the indices of the model's classes among its `list_members`.
+        data: the indices of the data's classes, likewise.
+        rules: the rules that formed the group.
     """
 
     name: str
@@ -38,140 +38,158 @@ class Group:
     rules: list[Rule] = field(default_factory=list)
 
 
-class Pair:
-    """The base class, with a value for each class: what only one side has is not scored.
+class OutputMapping:
+    """The mapping between a model output and the data's. By default, classes that only one side has are not scored.
 
     Args:
-        own: the model's output.
-        offered: the data's; several only for numbers.
-        rules: the user's.
-        cases: to be scored.
+        model_output: the model's output.
+        data_outputs: the data's outputs; there are several only for regression.
+        rules: the user's rules.
+        cases: the cases to score.
 
     Attributes:
-        names: the classes of `MODEL` and `DATA`.
+        names: the class names of each side, `MODEL` and `DATA`.
         groups: all classes, in the model's order.
         common: the groups that both sides have.
-        merges: whether classes can be merged.
-        untested: what becomes of the classes that only the model has.
-        unlearnt: likewise of those that only the data have.
+        can_merge: whether classes can be merged.
+        model_only_note: the note to the user on classes that only the model has.
+        data_only_note: the note on classes that only the data have.
     """
 
-    merges = True
-    untested = "not tested"
-    unlearnt = "not scored"
+    can_merge = True
+    model_only_note = "not tested"
+    data_only_note = "not scored"
 
-    def __init__(self, own: OutputSpec, offered: Sequence[OutputSpec], rules: Rules, cases: Sequence[Case]) -> None:
-        self.own = own
-        self.offered = offered
+    def __init__(
+        self, model_output: OutputSpec, data_outputs: Sequence[OutputSpec], rules: Rules, cases: Sequence[Case]
+    ) -> None:
+        self.model_output = model_output
+        self.data_outputs = data_outputs
         self.rules = rules
         self.cases = cases
-        self.names = {MODEL: members(own), DATA: tuple(name for output in offered for name in members(output))}
-        self.groups = self._group()
+        self.names = {
+            MODEL: list_members(model_output),
+            DATA: tuple(name for output in data_outputs for name in list_members(output)),
+        }
+        self.groups = self._group_classes()
         self.common = [group for group in self.groups if group.model and group.data]
 
-    def key(self, name: str) -> str:
-        """Return what names of the same class have in common."""
+    def normalise_name(self, name: str) -> str:
+        """Return a key that all names of the same class share."""
         return term_key(name)
 
-    def _group(self) -> list[Group]:
-        key_of = build_key(self.names.values(), self.key)
-        found: dict[object, Group] = {}
-        for side, outputs in ((MODEL, [self.own]), (DATA, self.offered)):
-            rules = [self.rules.of(side, output, name) for output in outputs for name in members(output)]
-            for place, (old, rule) in enumerate(zip(self.names[side], rules, strict=True)):
-                name = old if rule.target in ("", DROP) else rule.target
-                group = found.setdefault((side, place) if rule.target == DROP else key_of(name), Group(name))
-                (group.model if side == MODEL else group.data).append(place)
+    def _group_classes(self) -> list[ClassGroup]:
+        key_of = build_key(self.names.values(), self.normalise_name)
+        groups: dict[object, ClassGroup] = {}
+        for side, outputs in ((MODEL, [self.model_output]), (DATA, self.data_outputs)):
+            rules = [self.rules.find_rule(side, output, name) for output in outputs for name in list_members(output)]
+            for index, (original_name, rule) in enumerate(zip(self.names[side], rules, strict=True)):
+                name = original_name if rule.target in ("", DROP) else rule.target
+                group_key = (side, index) if rule.target == DROP else key_of(name)  # a dropped class stays by itself
+                group = groups.setdefault(group_key, ClassGroup(name))
+                if side == MODEL:
+                    group.model.append(index)
+                else:
+                    group.data.append(index)
                 group.rules.append(rule)
-        return list(found.values())
+        return list(groups.values())
 
     def prepare(self) -> None:
-        """Get ready to convert; called if there are common classes.
+        """Validate the mapping and prepare the conversion. It is called only if there are common classes.
 
         Raises:
             ConfigError: they cannot be compared in this way.
         """
-        for group in () if self.merges else self.common:
+        if self.can_merge:
+            return
+        for group in self.common:
             if len(group.model) + len(group.data) > 2:
                 raise ConfigError(
-                    f"evaluate.map: {self.sentence(group)}, but {self.own.task} outputs cannot be merged. Keep one on "
-                    "each side, and drop the others with NAME:-."
+                    f"evaluate.map: {self.describe_group(group)}, but {self.model_output.task} outputs cannot be "
+                    "merged. Keep one on each side, and drop the others with NAME:-."
                 )
 
     @property
-    def scored(self) -> list[Group]:
+    def scored(self) -> list[ClassGroup]:
         """The classes of `output`."""
         return self.common
 
     @property
     def output(self) -> OutputSpec:
-        """What is scored."""
-        values = {place for place, name in enumerate(members(self.own)) if name in self.own.lesions}
-        lesions = tuple(group.name for group in self.scored if values.intersection(group.model))
-        return replace(self.own, classes=tuple(group.name for group in self.scored), lesions=lesions)
+        """The output that is scored, with the mapped classes."""
+        lesion_indices = {
+            index for index, name in enumerate(list_members(self.model_output)) if name in self.model_output.lesions
+        }
+        lesions = tuple(group.name for group in self.scored if lesion_indices.intersection(group.model))
+        return replace(self.model_output, classes=tuple(group.name for group in self.scored), lesions=lesions)
 
     def convert(self, predicted: Tensor) -> Tensor:
         """Return a prediction [...,K] in the classes of `output`; merged labels get their largest probability."""
         return torch.stack([predicted[..., group.model].amax(-1) for group in self.scored], -1)
 
-    def weights(self, weights: Tensor) -> Tensor:
+    def convert_weights(self, weights: Tensor) -> Tensor:
         """Return the weights [N,K] of a study's videos for the classes of `output`."""
         return torch.stack([weights[..., group.model].mean(-1) for group in self.scored], -1)
 
-    def truth(self, case: Case) -> Mapping[str, Any]:
+    def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
         """Return the ground truth of `output` by the field of `Case` that holds it; nothing where it is unknown."""
         raise NotImplementedError
 
-    def values(self, case: Case) -> list[float]:
+    def read_true_values(self, case: Case) -> list[float]:
         """Return the true value of each of the data's classes; NaN where unknown."""
-        each = (case.targets.get(output.name, [math.nan] * len(output.classes)) for output in self.offered)
-        return [float(value) for values in each for value in np.ravel(values)]
+        values_by_output = (
+            case.targets.get(output.name, [math.nan] * len(output.classes)) for output in self.data_outputs
+        )
+        return [float(value) for values in values_by_output for value in np.ravel(values)]
 
-    # what is said
+    # Descriptions for the user
 
-    def sides(self, group: Group) -> dict[str, list[str]]:
-        """Return the original names in a group."""
-        places = {MODEL: group.model, DATA: group.data}
-        return {side: [names[place] for place in places[side]] for side, names in self.names.items()}
+    def get_original_names(self, group: ClassGroup) -> dict[str, list[str]]:
+        """Return the original class names of a group, by side."""
+        indices = {MODEL: group.model, DATA: group.data}
+        return {side: [names[index] for index in indices[side]] for side, names in self.names.items()}
 
-    def alone(self, side: str, dropped: bool = False) -> list[str]:
+    def list_unmatched(self, side: str, dropped: bool = False) -> list[str]:
         """Return the classes of a side that the other lacks, or those that were dropped."""
-        groups = (g for g in self.groups if not (g.model and g.data) and (g.rules[0].target == DROP) == dropped)
-        return [name for group in groups for name in self.sides(group)[side]]
+        unmatched = [group for group in self.groups if not (group.model and group.data)]
+        groups = [group for group in unmatched if (group.rules[0].target == DROP) == dropped]
+        return [name for group in groups for name in self.get_original_names(group)[side]]
 
-    def is_loose(self, group: Group) -> bool:
+    def is_approximate(self, group: ClassGroup) -> bool:
         """Whether the two sides define a class differently."""
-        ours, theirs = (set(map(folded, names)) for names in self.sides(group).values())
-        return any(rule.loose for rule in group.rules) or bool((ours ^ theirs) & _LOOSE)
+        model_names, data_names = (set(map(folded, names)) for names in self.get_original_names(group).values())
+        return any(rule.is_approximate for rule in group.rules) or bool(
+            (model_names ^ data_names) & _APPROXIMATE_ALIASES
+        )
 
-    def sentence(self, group: Group) -> str:
-        """Say what a group is made of."""
-        ours, theirs = (" + ".join(names) for names in self.sides(group).values())
-        return f"{group.name} is the model's {ours} and the data's {theirs}"
+    def describe_group(self, group: ClassGroup) -> str:
+        """Return a sentence that names the original classes of a group."""
+        model_names, data_names = (" + ".join(names) for names in self.get_original_names(group).values())
+        return f"{group.name} is the model's {model_names} and the data's {data_names}"
 
-    def said(self) -> Iterator[str]:
-        """Yield all that differs from a plain comparison; nothing if there is nothing to convert."""
+    def describe_differences(self) -> Iterator[str]:
+        """Yield a line for each way in which this differs from a plain comparison."""
         if len(self.common) < len(self.groups):
             yield f"scored on {few([group.name for group in self.common], 20)} only"
             if numbered := [group.name for group in self.common if re.fullmatch(r"(class)?\d+", group.name)]:
                 yield f"{few(numbered)}: matched by number alone; check that both sides mean the same"
-        yield from self.renamed()
-        if (places := [group.data[0] for group in self.common]) != sorted(places):
+        yield from self.describe_renamed()
+        if (data_order := [group.data[0] for group in self.common]) != sorted(data_order):
             yield "the data's classes are in another order; they are matched by name"
-        for side, fate in ((MODEL, self.untested), (DATA, self.unlearnt)):
-            for dropped, why in ((False, f"only in the {side}"), (True, f"dropped from the {side}")):
-                if names := self.alone(side, dropped):
-                    yield f"{few(names, 20)} ({why}): {fate}"
+        for side, note in ((MODEL, self.model_only_note), (DATA, self.data_only_note)):
+            for dropped, reason in ((False, f"only in the {side}"), (True, f"dropped from the {side}")):
+                if names := self.list_unmatched(side, dropped):
+                    yield f"{few(names, 20)} ({reason}): {note}"
 
-    def renamed(self) -> Iterator[str]:
+    def describe_renamed(self) -> Iterator[str]:
         """Yield a line for each class that was renamed, merged or marked."""
         for group in self.common:
-            if any(names != [group.name] for names in self.sides(group).values()):
-                yield self.sentence(group)
-            if self.is_loose(group):
+            if any(names != [group.name] for names in self.get_original_names(group).values()):
+                yield self.describe_group(group)
+            if self.is_approximate(group):
                 yield f"~{group.name} is defined differently on the two sides: even a perfect model would disagree"
 
-    def metrics(self) -> Sequence[str]:
+    def list_extra_metrics(self) -> Sequence[str]:
         """Return the metrics that show how far the definitions differ."""
         return ()
 
@@ -179,7 +197,10 @@ class Pair:
         """Return the classes as plain data."""
         return {
             "classes": {
-                group.name: {**self.sides(group), "approximate": self.is_loose(group)} for group in self.common
+                group.name: {**self.get_original_names(group), "approximate": self.is_approximate(group)}
+                for group in self.common
             },
-            "not_scored": {side: [*self.alone(side), *self.alone(side, dropped=True)] for side in self.names},
+            "not_scored": {
+                side: [*self.list_unmatched(side), *self.list_unmatched(side, dropped=True)] for side in self.names
+            },
         }

@@ -1,4 +1,4 @@
-"""The rules of ``evaluate.map``.
+"""Parse the rules of ``evaluate.map``, which map class names between a model and a data set.
 
 ``a:b`` renames, ``a+b:c`` merges, ``a:-`` drops; ``~a`` and ``a:~b`` mark what is defined differently on the two sides;
 ``a@mm`` gives the unit of a number. A rule holds wherever its names occur, unless it begins with ``model/`` or
@@ -19,7 +19,7 @@ DATA = "data"
 DROP = "-"
 
 
-def members(output: OutputSpec) -> tuple[str, ...]:
+def list_members(output: OutputSpec) -> tuple[str, ...]:
     """Return the classes, numbers or points of an output; of masks, without the background."""
     task = task_of(output)
     return task.classes(output) if task.belongs_to == "pixel" else output.classes
@@ -27,20 +27,20 @@ def members(output: OutputSpec) -> tuple[str, ...]:
 
 @dataclass(frozen=True)
 class Rule:
-    """One rule.
+    """One rule of ``evaluate.map``.
 
     Attributes:
-        text: as it was written.
-        places: side, output and name of all that it applies to.
+        text: the rule as the user wrote it.
+        sources: the (side, output, name) of everything that it applies to. A side is `MODEL` or `DATA`.
         target: the new name; `DROP`; or empty if the name stays.
-        loose: whether it is marked with ``~``.
-        unit: of a number; empty in all other rules.
+        is_approximate: whether it is marked with ``~``, which means that the two sides define the class differently.
+        unit: the unit of a number; empty in all other rules.
     """
 
     text: str
-    places: frozenset[tuple[str, str, str]]
+    sources: frozenset[tuple[str, str, str]]
     target: str = ""
-    loose: bool = False
+    is_approximate: bool = False
     unit: str = ""
 
 
@@ -53,76 +53,88 @@ class Rules:
 
     def __init__(self, texts: Sequence[str], sides: Mapping[str, Sequence[OutputSpec]]) -> None:
         self.all = [_parse(text, sides) for text in texts]
-        self._at: dict[tuple[str, str, str, bool], Rule] = {}
+        self._rule_by_source: dict[tuple[str, str, str, bool], Rule] = {}
         for rule in self.all:
-            for side, output, name in sorted(rule.places):
-                first = self._at.setdefault((side, output, name, bool(rule.unit)), rule)
+            for side, output, name in sorted(rule.sources):
+                first = self._rule_by_source.setdefault((side, output, name, bool(rule.unit)), rule)
                 if first is not rule:
-                    raise wrong(rule.text, f"the {side}'s {name} already has the rule {first.text}. Keep one of them.")
+                    raise create_rule_error(
+                        rule.text, f"the {side}'s {name} already has the rule {first.text}. Keep one of them."
+                    )
 
-    def of(self, side: str, output: OutputSpec, name: str, unit: bool = False) -> Rule:
+    def find_rule(self, side: str, output: OutputSpec, name: str, unit: bool = False) -> Rule:
         """Return the rule for a name, or for its unit; without one, a rule that changes nothing."""
-        return self._at.get((side, output.name, name, unit), Rule("", frozenset()))
+        return self._rule_by_source.get((side, output.name, name, unit), Rule("", frozenset()))
 
-    def with_another(self, text: str) -> str:
-        """Return the setting that adds a rule to these."""
+    def format_with_rule(self, text: str) -> str:
+        """Return the ``evaluate.map`` setting with these rules and one more, for advice in error messages."""
         return quoted_setting("evaluate.map", [*(rule.text for rule in self.all), text])
 
 
-def wrong(text: str, why: str) -> ConfigError:
+def create_rule_error(text: str, reason: str) -> ConfigError:
     """Return the error for a rule."""
-    return ConfigError(f"evaluate.map, rule {text}: {why}")
+    return ConfigError(f"evaluate.map, rule {text}: {reason}")
 
 
 def _parse(text: str, sides: Mapping[str, Sequence[OutputSpec]]) -> Rule:
-    everywhere = [(side, output) for side, outputs in sides.items() for output in outputs]
-    scope = everywhere
+    all_outputs = [(side, output) for side, outputs in sides.items() for output in outputs]
+    scope = all_outputs
     rest = text.strip().removeprefix("~")
-    for part in range(2):
+    for level in range(2):  # an optional prefix for the side, then one for the output
         head, _, tail = rest.partition("/")
-        if tail and (within := [(side, output) for side, output in scope if (side, output.name)[part] == head]):
+        within = [(side, output) for side, output in scope if (side, output.name)[level] == head]
+        if tail and within:
             scope = within
             rest = tail
     if "@" in rest and ":" not in rest:
         name, _, unit = rest.rpartition("@")
         numbers = [(side, output) for side, output in scope if task_of(output).numeric]
         if not unit.strip() or not numbers:
-            raise wrong(text, "@ stands between a number and its unit, as in data/lvidd@mm.")
-        return Rule(text, _sources(name, numbers, text), unit=unit.strip())
-    left, _, right = (part.strip() for part in rest.rpartition(":")) if ":" in rest else (rest, "", "")
-    loose = any(part.startswith("~") for part in (text.strip(), left, right))
+            raise create_rule_error(text, "@ stands between a number and its unit, as in data/lvidd@mm.")
+        return Rule(text, _parse_sources(name, numbers, text), unit=unit.strip())
+    left = rest
+    right = ""
+    if ":" in rest:
+        left, _, right = (token.strip() for token in rest.rpartition(":"))
+    is_approximate = any(token.startswith("~") for token in (text.strip(), left, right))
     left = left.removeprefix("~")
     right = right.removeprefix("~")
-    if not left or not (right or loose):
-        raise wrong(text, "write a:b to rename, a+b:c to merge, a:- to drop, or ~a for what is defined differently.")
-    if "+" in right.rstrip("+") and not _places(right, everywhere):
+    if not left or not (right or is_approximate):
+        raise create_rule_error(
+            text, "write a:b to rename, a+b:c to merge, a:- to drop, or ~a for what is defined differently."
+        )
+    if "+" in right.rstrip("+") and not _find_occurrences(right, all_outputs):
         merged = quoted_setting("evaluate.map", [f"{right}:{left}"])
-        raise wrong(text, f"one class cannot become two. Merge the two instead: {merged}")
-    return Rule(text, _sources(left, scope, text), right, loose)
+        raise create_rule_error(text, f"one class cannot become two. Merge the two instead: {merged}")
+    return Rule(text, _parse_sources(left, scope, text), right, is_approximate)
 
 
-def _sources(left: str, scope: Sequence[tuple[str, OutputSpec]], text: str) -> frozenset[tuple[str, str, str]]:
+def _parse_sources(left: str, scope: Sequence[tuple[str, OutputSpec]], text: str) -> frozenset[tuple[str, str, str]]:
     """Find the names in ``a+b``; the longest known one counts, as grades such as ``2+`` hold a plus themselves."""
-    pieces = left.split("+")
-    found: set[tuple[str, str, str]] = set()
-    while pieces:
-        for count in range(len(pieces), 0, -1):
-            if places := _places("+".join(pieces[:count]).strip(), scope):
+    tokens = left.split("+")
+    sources: set[tuple[str, str, str]] = set()
+    while tokens:
+        for count in range(len(tokens), 0, -1):
+            if occurrences := _find_occurrences("+".join(tokens[:count]).strip(), scope):
                 break
         else:
-            known = list(dict.fromkeys(name for _, output in scope for name in (output.name, *members(output))))
-            name = pieces[0].strip()
-            raise wrong(text, f"{name!r} is unknown.{did_you_mean(name, known)} Known here: {few(known, 40)}.")
-        found |= places
-        pieces = pieces[count:]
-    return frozenset(found)
+            known_names = list(
+                dict.fromkeys(name for _, output in scope for name in (output.name, *list_members(output)))
+            )
+            name = tokens[0].strip()
+            raise create_rule_error(
+                text, f"{name!r} is unknown.{did_you_mean(name, known_names)} Known here: {few(known_names, 40)}."
+            )
+        sources |= occurrences
+        tokens = tokens[count:]
+    return frozenset(sources)
 
 
-def _places(name: str, scope: Sequence[tuple[str, OutputSpec]]) -> set[tuple[str, str, str]]:
+def _find_occurrences(name: str, scope: Sequence[tuple[str, OutputSpec]]) -> set[tuple[str, str, str]]:
     """Return where a name occurs: as it is spelt or, in outputs that lack it, under an alias."""
-    found = set()
+    occurrences = set()
     for side, output in scope:
-        names = (output.name, *members(output))
-        alike = [name] if name in names else [other for other in names if term_key(other) == term_key(name)]
-        found |= {(side, output.name, other) for other in alike}
-    return found
+        names = (output.name, *list_members(output))
+        matching_names = [name] if name in names else [other for other in names if term_key(other) == term_key(name)]
+        occurrences |= {(side, output.name, other) for other in matching_names}
+    return occurrences

@@ -1,1 +1,1 @@
-"""Layers that are fitted after training. Authors get them from medvid-standard's ``layers``."""
+"""Layers that are fitted after training. Plugin authors import them from ``medvid_standard.layers``."""

@@ -4,10 +4,10 @@ from torch import nn
 
 
 class FittedLayer(nn.Module):
-    """A layer that only computes. A step of `medvid.fitting` sets its tensors."""
+    """A layer that is not trained by the training loop. A step of `medvid.fitting` sets its tensors afterwards."""
 
     asks_for_fit = False
 
     def after_training(self, session: object) -> None:
-        """Ask for that step. A subclass that fits itself overrides this, as any layer of a plugin may."""
+        """Request the fitting step. A subclass that fits itself overrides this, as any layer of a plugin may."""
         self.asks_for_fit = True

@@ -1,4 +1,4 @@
-"""A linear model of a frozen encoder's features, solved exactly, beside a network that is trained by gradient."""
+"""A linear probe of a frozen encoder's features, solved in closed form and blended with the trained network."""
 
 from collections.abc import Mapping, Sequence
 from typing import cast
@@ -11,11 +11,11 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 TASKS = ("classification", "multilabel", "regression", "ordinal")
-"""The tasks that a linear probe answers; other outputs are left to the network."""
+"""The tasks that a linear probe predicts. Other outputs come from the network alone."""
 
 
 class Line(nn.Module):
-    """One output: ``share * network + weight @ summary + bias``. Until it is fitted, that is the network's answer."""
+    """The blend of one output: ``share * network + weight @ summary + bias``. Unfitted, it returns ``network``."""
 
     weight: Tensor
     bias: Tensor
@@ -28,20 +28,20 @@ class Line(nn.Module):
         self.register_buffer("share", torch.ones(()))
 
     def forward(self, network: Tensor, summary: Tensor) -> Tensor:
-        """Join the network's answer [B,K] with that for a summary of the clip [B,D]."""
+        """Blend the network's output [B,K] with the linear prediction from a summary of the clip [B,D]."""
         return self.share * network + nn.functional.linear(summary, self.weight, self.bias)
 
 
 class LinearProbe(FittedLayer):
-    """Answers for whole clips from three summaries of each feature over time: its mean, spread and trend.
+    """Predicts clip-level outputs from three statistics of each feature over time: its mean, spread and trend.
 
-    It has no effect while the network is trained. Afterwards it is fitted, see `medvid.fitting.probe`.
+    It has no effect while the network is trained. It is fitted afterwards; see `medvid.fitting.probe`.
 
     Args:
-        width: features D of a frame, from an encoder that has not seen the training labels.
-        outputs: of the model.
-        is_rival: whether the network answers by a path of its own, so that either may replace the other. If not, the
-            network can only add to the probe.
+        width: the number D of features per frame, from an encoder that has not seen the training labels.
+        outputs: the model's outputs.
+        is_rival: whether the network predicts through a separate path, so that either may replace the other. If not,
+            the network can only add to the probe.
         fits_trend: whether a fit may use the trend, which is the only summary that depends on the order of frames.
     """
 
@@ -50,16 +50,18 @@ class LinearProbe(FittedLayer):
     ) -> None:
         super().__init__()
         self.fits_trend = fits_trend
-        self.width, self.is_rival = width, is_rival
+        self.width = width
+        self.is_rival = is_rival
         self.outputs = tuple(output for output in outputs if output.task in TASKS)
         self.lines = nn.ModuleList(Line(3 * width, len(task_of(output).labels(output))) for output in self.outputs)
 
     def sums(self, features: Tensor, real: Tensor, before: Tensor | None = None) -> Tensor:
         """Return the sums of 1, x, x² and t·x [B,4,D] over the ``real`` [B,T] frames [B,T,D] and those ``before``."""
-        x, counted = features.float(), real.float()[..., None]
-        time = counted.cumsum(1) + (0 if before is None else before[:, :1, :1])
-        found = torch.stack([(counted * each).sum(1) for each in (torch.ones_like(x), x, x * x, time * x)], 1)
-        return found if before is None else before + found
+        x = features.float()
+        is_real = real.float()[..., None]
+        time = is_real.cumsum(1) + (0 if before is None else before[:, :1, :1])
+        totals = torch.stack([(is_real * term).sum(1) for term in (torch.ones_like(x), x, x * x, time * x)], 1)
+        return totals if before is None else before + totals
 
     def summary(self, sums: Tensor) -> Tensor:
         """Return mean, standard deviation, and covariance with standardised time, [B,3D]."""
@@ -70,7 +72,7 @@ class LinearProbe(FittedLayer):
         return torch.cat([mean, spread, trend], 1)
 
     def forward(self, found: Mapping[str, Tensor], sums: Tensor) -> dict[str, Tensor]:
-        """Return the network's outputs, joined with the probe's answers for the `sums` of a clip."""
+        """Return the network's outputs ``found``, blended with the probe's predictions from the `sums` of a clip."""
         if self.training:
             return dict(found)
         summary = self.summary(sums)
@@ -79,16 +81,16 @@ class LinearProbe(FittedLayer):
 
     @property
     def fitted(self) -> bool:
-        """Whether it holds a fit."""
+        """Whether it has been fitted."""
         return any(bool(cast(Line, line).weight.any()) for line in self.lines)
 
     @property
     def uses_network(self) -> bool:
-        """Whether the network counts in any answer."""
+        """Whether the network contributes to any output."""
         return not self.outputs or any(bool(cast(Line, line).share) for line in self.lines)
 
     def reset(self) -> None:
-        """Forget the fit. A network calls this from ``after_step``: the fit belongs to its earlier weights."""
+        """Discard the fit. A network calls this from ``after_step``, since the fit is for its earlier weights."""
         for line in cast("Sequence[Line]", self.lines):
             line.weight.zero_()
             line.bias.zero_()

@@ -93,7 +93,7 @@ def test_the_reserve_of_the_disk_stays_free_for_checkpoints(tmp_path, monkeypatc
 
 
 def test_a_full_or_damaged_cache_only_costs_time(tmp_path):
-    cache = OutputCache(Counted(), tmp_path, take_room=lambda size: not any(tmp_path.iterdir()))
+    cache = OutputCache(Counted(), tmp_path, reserve_space=lambda size: not any(tmp_path.iterdir()))
     wanted = cache.run(cache.network, make_batch())["mask"]
     cache.run(cache.network, make_batch(2))
     (file,) = cache.folder.iterdir()

@@ -5,7 +5,7 @@ import itertools
 import pytest
 import torch
 
-from medvid.fitting.decoder import Recording, _measure_patients, _Trial, fit_decoder
+from medvid.fitting.decoder import Recording, _compute_patient_jaccard, _HeldOutRecording, fit_decoder
 from medvid.fitting.layers.decoding.chain import MarkovChain, list_segments
 from medvid.fitting.layers.decoding.decoder import Blend
 from medvid.prediction.abilities import LIVE, SINGLE_FRAMES
@@ -159,7 +159,12 @@ def test_a_rare_class_is_not_given_up_for_the_sake_of_accuracy():
     recordings = [record((0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0), seed, length=8) for seed in range(4)]
     decoder = fit(recordings)[0].each[0]
     decoder.plain.bias[0] += 100
-    assert _measure_patients(Blend(network=0, probe=1), [_Trial(each, decoder) for each in recordings]).max() < 0.5
+    assert (
+        _compute_patient_jaccard(
+            Blend(network=0, probe=1), [_HeldOutRecording(each, decoder) for each in recordings]
+        ).max()
+        < 0.5
+    )
 
 
 def test_mamba_does_not_learn_from_the_patients_whose_score_is_reported():

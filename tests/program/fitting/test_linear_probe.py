@@ -14,8 +14,8 @@ from sklearn.linear_model import Ridge
 
 from medvid.cli.main import main
 from medvid.fitting.layers.linear_probe import LinearProbe
-from medvid.fitting.ridge import STRENGTHS, fit_ridge, fit_simplest, ridge_path
-from medvid.fitting.scales import Truth, fit_scales
+from medvid.fitting.ridge import STRENGTHS, compute_ridge_path, fit_ridge, fit_smallest_feature_set
+from medvid.fitting.scales import FitTargets, fit_scales
 from medvid.prediction.ensemble import Ensemble
 from medvid.prediction.predictor import Predictor
 from medvid_core import OutputSpec, load_model
@@ -29,7 +29,7 @@ def test_left_out_predictions_are_those_of_refitting_without_the_patient():
     x, y, weights = rng.normal(size=(12, 20)), rng.normal(size=(12, 2)), rng.uniform(0.5, 2, 12)
     patients = np.array(list("aaabbcddddee"))
     for strength, (coefficients, intercept, left_out) in zip(
-        STRENGTHS, ridge_path(x, y, weights, patients), strict=True
+        STRENGTHS, compute_ridge_path(x, y, weights, patients), strict=True
     ):
         whole = Ridge(20 * strength).fit(x, y, weights)
         np.testing.assert_allclose(x @ coefficients + intercept, whole.predict(x), atol=1e-8)
@@ -42,7 +42,7 @@ def test_left_out_predictions_are_those_of_refitting_without_the_patient():
 def test_flawless_patients_justify_as_much_certainty_as_their_number(count):
     true = np.arange(count) % 2
     scores = np.eye(2)[true][..., None]
-    factor = fit_scales(scores, Truth.of(LABEL, true, np.arange(count).astype(str))).factors[0]
+    factor = fit_scales(scores, FitTargets.from_output(LABEL, true, np.arange(count).astype(str))).factors[0]
     assert special.expit(factor) == pytest.approx((count + 1) / (count + 2), abs=1e-4)
 
 
@@ -51,7 +51,7 @@ def test_features_that_only_tell_patients_apart_give_no_confidence():
     rng = np.random.default_rng(0)
     patient = np.repeat(np.arange(30), 4)
     x = rng.normal(size=(30, 200))[patient] + 0.1 * rng.normal(size=(120, 200))
-    fit = fit_ridge(x, Truth.of(LABEL, patient % 2, patient.astype(str), balanced=True))
+    fit = fit_ridge(x, FitTargets.from_output(LABEL, patient % 2, patient.astype(str), balanced=True))
     new = special.softmax(rng.normal(size=(100, 200)) @ fit.weight.T + fit.bias, 1)
     assert np.abs(new - 0.5).mean() < 0.1
 
@@ -60,7 +60,7 @@ def test_features_that_only_tell_patients_apart_give_no_confidence():
 def test_a_fit_knows_when_only_its_bias_answers(signal, is_constant):
     labels = np.arange(20) % 2
     x = (np.arange(20) // 2 + signal * 10 * labels)[:, None].astype(float)
-    fit = fit_ridge(x, Truth.of(LABEL, labels, np.arange(20).astype(str), balanced=True))
+    fit = fit_ridge(x, FitTargets.from_output(LABEL, labels, np.arange(20).astype(str), balanced=True))
     assert fit.are_constant == (is_constant,)
     assert (np.ptp(x @ fit.weight.T, axis=0).max() < 0.01) == is_constant
 
@@ -77,9 +77,11 @@ def test_every_task_is_learnt_and_further_features_only_if_they_help(task, colum
 
     def truth(x):
         true = x[:, column] if cuts is None else np.digitize(x[:, column], cuts).astype(float)
-        return Truth.of(output, true[:, None] if len(output.classes) == 1 else true, np.arange(90).astype(str), True)
+        return FitTargets.from_output(
+            output, true[:, None] if len(output.classes) == 1 else true, np.arange(90).astype(str), True
+        )
 
-    fit = fit_simplest(x, 4, truth(x), graded=task == "ordinal")
+    fit = fit_smallest_feature_set(x, 4, truth(x), graded=task == "ordinal")
     assert fit.weight[:, 4:].any() == (column == 9)
     scores, wanted = new @ fit.weight.T + fit.bias, truth(new).values
     if cuts is None:

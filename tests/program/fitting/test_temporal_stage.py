@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from medvid.fitting.layers.temporal_stage import cues
-from medvid.fitting.layers.temporal_stage.stage import MARGIN, SECTION, fit_parabolas
+from medvid.fitting.layers.temporal_stage.stage import MARGIN, SECTION_FRAMES, fit_parabolas
 from medvid.fitting.layers.temporal_stage.views import VIEW, Views
-from medvid.fitting.stage import _divide_videos, fit_stage, measure_overlap
+from medvid.fitting.stage import _split_videos, fit_stage, measure_overlap
 from medvid.fitting.stage_examples import SegmentedClip, draw_example
-from medvid.fitting.stage_proof import DrawnClip, judge_stage
+from medvid.fitting.stage_proof import AnnotatedClip, judge_stage
 from medvid.system.progress import Progress
 from medvid_core.inference.cutting import WindowBatch
 from medvid_medivista_sam.network.attention import AttentionStage
@@ -88,7 +88,7 @@ def test_neither_padding_nor_other_clips_change_a_clip(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize(("frames", "size"), [(1, 4), (SECTION + MARGIN, 1), (170, 7), (110, 100)])
+@pytest.mark.parametrize(("frames", "size"), [(1, 4), (SECTION_FRAMES + MARGIN, 1), (170, 7), (110, 100)])
 @torch.no_grad()
 def test_sections_leave_no_seams(kind, frames, size):
     stage, (video, logits) = build(kind), draw_beat(0, frames)
@@ -110,7 +110,7 @@ def test_a_long_video_is_not_held():
 
     def watch(batch):
         held.append(weakref.ref(batch))
-        assert sum(each() is not None for each in held) <= (SECTION + 2 * MARGIN) / 4 + 3
+        assert sum(each() is not None for each in held) <= (SECTION_FRAMES + 2 * MARGIN) / 4 + 3
         return batch
 
     assert len(list(follow(build("attention"), *draw_beat(0, 240), 4, watch))) == 60
@@ -183,7 +183,7 @@ def test_examples_leave_their_clips_alone_and_keep_half_of_the_frames_clean(fram
         clean, shown = draw_example(clips, random)
         assert len(clean.logits) >= 3
         assert shown.logits.isfinite().all()
-        assert (clean.pictures != shown.pictures).flatten(1).any(1).float().mean() <= 0.5
+        assert (clean.images != shown.images).flatten(1).any(1).float().mean() <= 0.5
     assert all(map(torch.equal, clips[0], make_clip(0, frames), strict=False))
 
 
@@ -229,7 +229,7 @@ def test_a_stage_is_kept_unless_it_harms_dice_or_the_extremes(change, is_kept):
     video, logits = draw_beat(0)
     mask = (logits[0, :, 0] > 0).long()
     mask[::2] = 255
-    clips = [DrawnClip(patient, video[0], logits[0], mask) for patient in "aab"]
+    clips = [AnnotatedClip(patient, video[0], logits[0], mask) for patient in "aab"]
     verdict, evidence = judge_stage(lambda _, logits: change(logits), clips, "validation patient")
     assert verdict == is_kept
     assert evidence.startswith("on 2 validation patients, Dice is ")
@@ -241,7 +241,7 @@ def test_steady_structures_do_not_hide_that_the_stage_flattens_another():
     flattened = mask.clone()
     mask[10, 0, 40:], flattened[10, 0, 50:] = 0, 0
     right, wrong = (torch.nn.functional.one_hot(each).movedim(-1, 1).float() for each in (mask, flattened))
-    is_kept, evidence = judge_stage(lambda *_: wrong[None], [DrawnClip("a", right, right, mask)], "patient")
+    is_kept, evidence = judge_stage(lambda *_: wrong[None], [AnnotatedClip("a", right, right, mask)], "patient")
     assert not is_kept
     assert "Dice is 0.999 with it and 1.000 without. It adds 10.0 points" in evidence
 
@@ -251,7 +251,7 @@ def test_a_single_drawn_frame_shows_that_the_stage_enlarges_a_structure():
     mask = (places < 100).long()
     mask[1:] = 255
     shifted, enlarged = (each[:, None] - 0.5 for each in (((places >= 10) & (places < 110)) * 1, (places < 120) * 1))
-    is_kept, evidence = judge_stage(lambda *_: enlarged[None], [DrawnClip("a", shifted, shifted, mask)], "patient")
+    is_kept, evidence = judge_stage(lambda *_: enlarged[None], [AnnotatedClip("a", shifted, shifted, mask)], "patient")
     assert not is_kept
     assert "Dice is 0.909 with it and 0.900 without. It adds 20.0 points" in evidence
 
@@ -261,12 +261,14 @@ def test_validation_videos_are_scaled_and_turned_like_those_of_training(monkeypa
     stored.drop_model_labels.return_value = stored
     session = mock.Mock(items=[], **{"data.list_used.return_value": [stored]})
     monkeypatch.setattr("medvid.fitting.stage.harmonise_all", lambda info, videos: [harmonised])
-    assert _divide_videos(session, np.random.default_rng(0))[1] == [harmonised]
+    assert _split_videos(session, np.random.default_rng(0))[1] == [harmonised]
 
 
 def test_a_stage_is_unproven_without_drawn_structures():
     video, logits = draw_beat(0, 4)
-    is_kept, evidence = judge_stage(build("mamba"), [DrawnClip("a", video[0], logits[0], torch.zeros(4, 48, 48))], "")
+    is_kept, evidence = judge_stage(
+        build("mamba"), [AnnotatedClip("a", video[0], logits[0], torch.zeros(4, 48, 48))], ""
+    )
     assert is_kept
     assert "unproven" in evidence
 

@@ -1,7 +1,7 @@
-"""Recognise the columns that restate a label: a copy, a code for it, or a second reading. They are no shortcuts.
+"""Recognise columns that restate a label (a copy, a code for it, or a second reading), which are not shortcuts.
 
-A site that has supplied all the ill patients follows the label as closely as a copy does. So agreement alone never
-counts: the cells must spell the label, or the column's name must say that it holds one.
+A site that supplied all the ill patients agrees with the label as closely as a copy does. So agreement alone is never
+enough: the cells must spell out the label, or the column's name must suggest an annotation.
 """
 
 import math
@@ -27,17 +27,20 @@ _ORIGIN_WORDS = {
     *("site", "centre", "center", "hospital", "institution", "clinic", "source", "dataset"),
     *("scanner", "vendor", "manufacturer", "machine", "device", "probe", "operator"),
 }
-"""A column with such a name says where a video comes from, whatever its cells are."""
+"""A column with one of these words in its name describes where a video comes from, whatever its cells hold."""
 
-_ANSWERS = dict.fromkeys(("yes", "y", "true"), "1") | dict.fromkeys(("no", "n", "false"), "0")
-_SLIPS = 0.1
+_BOOLEAN_CODES = dict.fromkeys(("yes", "y", "true"), "1") | dict.fromkeys(("no", "n", "false"), "0")
+_TYPO_FRACTION = 0.1
 """The fraction of cells that may depart from a rule, since people type them."""
 
 _SCALES = (1, 0.1, 10, 0.01, 100, 0.001, 1000)
-"""Between a fraction and percent, and between metric units."""
+"""Conversion factors to try: between fractions and percent, and between metric units."""
 
-_ROUNDING = 0.1
+_ROUNDING_TOLERANCE = 0.1
 """How far a rounded copy of a number may lie from it, in standard deviations."""
+
+_REMEASUREMENT_TOLERANCE = 1.5
+"""The same limit for a second measurement. Guessing the mean would reach 1.64 for nine in ten normal values."""
 
 
 def find_annotation_columns(
@@ -51,9 +54,10 @@ def find_annotation_columns(
         outputs: what these targets mean.
     """
     names = [name for output in outputs for name in (output.name, *output.classes)]
-    names += {name.removeprefix("next_") for case in cases for name in case.history}  # a forecast is meant to use it
+    # A forecast is meant to use the earlier values of its target.
+    names += {name.removeprefix("next_") for case in cases for name in case.history}
     keys = set(map(number_key, names))
-    annotation = {name for name in columns if number_key(name) in keys or _names_measurement(name)}
+    annotation = {name for name in columns if number_key(name) in keys or _is_measurement_name(name)}
     candidates = [name for name in columns if name not in annotation and _ORIGIN_WORDS.isdisjoint(_split_words(name))]
     for output in outputs:
         if output.task == "regression":
@@ -66,9 +70,9 @@ def find_annotation_columns(
         targets = np.array([np.broadcast_to(case.targets.get(output.name, np.nan), width) for case in cases], float)
         is_labelled = ~np.isnan(targets).all(1)
         for name in candidates:
-            known = [index for index, cell in enumerate(columns[name]) if cell and is_labelled[index]]
-            cells = [columns[name][index] for index in known]
-            if known and restates(cells, targets[known], output, _names_annotation(name, output)):
+            known_indices = [index for index, cell in enumerate(columns[name]) if cell and is_labelled[index]]
+            cells = [columns[name][index] for index in known_indices]
+            if known_indices and restates(cells, targets[known_indices], output, _is_annotation_name(name, output)):
                 annotation.add(name)
     return annotation
 
@@ -79,47 +83,47 @@ def _split_words(name: str) -> list[str]:
     return [re.sub(r"(?<=ss)es$|(?<=\w[^\Wsiu])s$", "", word) for word in words]
 
 
-def _names_measurement(name: str) -> bool:
+def _is_measurement_name(name: str) -> bool:
     """Whether a column is something that annotators read from the video, such as the volumes behind an EF."""
     return name_key(name) in ("edframe", "esframe") or term(number_key(name), "number") is not None
 
 
-def _names_annotation(name: str, output: OutputSpec) -> bool:
+def _is_annotation_name(name: str, output: OutputSpec) -> bool:
     """Whether a column's name holds a word for an annotation, or the name of the output or of one of its classes."""
     words = set(map(term_key, _split_words(name)))
-    for own in (output.name, *output.classes):
-        own_words = set(map(term_key, _split_words(own)))
-        if number_key(own) in words or (own_words and own_words <= words and not _is_code(own)):
+    for target_name in (output.name, *output.classes):
+        target_words = set(map(term_key, _split_words(target_name)))
+        if number_key(target_name) in words or (target_words and target_words <= words and not _is_code(target_name)):
             return True
     return not _ANNOTATION_WORDS.isdisjoint(words)
 
 
 def _is_code(name: str) -> bool:
-    """Whether any column might use this name of a class: a number, a letter, yes or no."""
-    return sum(map(str.isalpha, _key_class(name))) < 2
+    """Return whether a class name is so generic that any column might use it: a number, a letter, yes or no."""
+    return sum(map(str.isalpha, _normalise_class(name))) < 2
 
 
-def _key_class(text: str) -> str:
+def _normalise_class(text: str) -> str:
     key = term_key(text)
-    return _ANSWERS.get(key, key)
+    return _BOOLEAN_CODES.get(key, key)
 
 
-def _restates_classes(cells: Sequence[str], targets: Floats, output: OutputSpec, is_named_so: bool) -> bool:
+def _restates_classes(cells: Sequence[str], targets: Floats, output: OutputSpec, has_annotation_name: bool) -> bool:
     """Whether cells [N] restate classes [N,1] or the labels [N,K] of a multilabel task."""
-    keys = list(map(_key_class, output.classes))
+    keys = list(map(_normalise_class, output.classes))
     if output.task == "multilabel":
         true = [frozenset(keys[index] for index in np.flatnonzero(row == 1)) for row in targets]
     else:
         true = [frozenset([keys[int(index)]]) for index in targets[:, 0]]
     readings = {cell: _read_classes(cell, keys) for cell in set(cells)}
-    written = [readings[cell] for cell in cells]
-    if written == true:
+    cell_classes = [readings[cell] for cell in cells]
+    if cell_classes == true:
         return True
-    of_classes = [reading for reading in written if reading.issubset(keys)]
-    is_reading = len(set(of_classes)) > 1 and len(of_classes) >= (1 - 2 * _SLIPS) * len(cells)
-    if is_reading and (is_named_so or not all(map(_is_code, output.classes))):
+    valid_readings = [reading for reading in cell_classes if reading.issubset(keys)]
+    is_reading = len(set(valid_readings)) > 1 and len(valid_readings) >= (1 - 2 * _TYPO_FRACTION) * len(cells)
+    if is_reading and (has_annotation_name or not all(map(_is_code, output.classes))):
         return True
-    if not is_named_so:
+    if not has_annotation_name:
         return False
     numbers = read_numbers(cells)
     if numbers is not None and _are_bands(true, numbers):
@@ -134,43 +138,45 @@ def _are_categories(cells: Sequence[str], numbers: Floats | None) -> bool:
 
 def _read_classes(cell: str, keys: Sequence[str]) -> frozenset[str]:
     """Return the keys of the class, or the several classes, that a cell would name."""
-    parts = [cell] if _key_class(cell) in keys else re.split("[|,;]", cell)
-    return frozenset(_key_class(part.strip()) for part in parts if part.strip())
+    tokens = [cell] if _normalise_class(cell) in keys else re.split("[|,;]", cell)
+    return frozenset(_normalise_class(token.strip()) for token in tokens if token.strip())
 
 
-def _restates_numbers(cells: Sequence[str], targets: Floats, output: OutputSpec, is_named_so: bool) -> bool:
+def _restates_numbers(cells: Sequence[str], targets: Floats, output: OutputSpec, has_annotation_name: bool) -> bool:
     """Whether cells [N] restate one of some numbers [N,K]: rounded, in another unit, measured again, or in bands."""
     numbers = read_numbers(cells)
     for column in targets.T:
-        known = np.flatnonzero(~np.isnan(column))
-        if len(known) < 2:
+        known_indices = np.flatnonzero(~np.isnan(column))
+        if len(known_indices) < 2:
             continue
-        true = column[known]
+        true = column[known_indices]
         if (
-            is_named_so
+            has_annotation_name
             and _are_categories(cells, numbers)
-            and _are_bands([cells[index] for index in known.tolist()], true)
+            and _are_bands([cells[index] for index in known_indices.tolist()], true)
         ):
             return True
         if numbers is not None:
-            error = min(np.quantile(np.abs(scale * numbers[known] - true), 1 - _SLIPS) for scale in _SCALES)
-            # the mean misses nine in ten normally distributed values by less than 1.64 standard deviations
-            if error <= (1.5 if is_named_so else _ROUNDING) * true.std():
+            error = min(
+                np.quantile(np.abs(scale * numbers[known_indices] - true), 1 - _TYPO_FRACTION) for scale in _SCALES
+            )
+            tolerance = _REMEASUREMENT_TOLERANCE if has_annotation_name else _ROUNDING_TOLERANCE
+            if error <= tolerance * true.std():
                 return True
     return False
 
 
 def _determines(first: Sequence[Hashable], second: Sequence[Hashable]) -> bool:
-    """Whether each value of the first column goes with one value of the second, apart from slips."""
+    """Return whether each value of the first column implies one value of the second, apart from typos."""
     commonest: dict[Hashable, int] = {}
     for (value, _), count in Counter(zip(first, second, strict=True)).items():
         commonest[value] = max(count, commonest.get(value, 0))
     errors_of_constant = len(second) - max(Counter(second).values())
-    return len(second) - sum(commonest.values()) <= _SLIPS * errors_of_constant
+    return len(second) - sum(commonest.values()) <= _TYPO_FRACTION * errors_of_constant
 
 
 def _are_bands(categories: Iterable[Hashable], numbers: Floats) -> bool:
-    """Whether categories [N] are what thresholds make of numbers [N], apart from slips."""
+    """Return whether categories [N] result from thresholding numbers [N], apart from typos."""
     codes: dict[Hashable, int] = {}
     bands = np.array([codes.setdefault(category, len(codes)) for category in categories])
     means = np.bincount(bands, numbers) / np.bincount(bands)

@@ -1,11 +1,11 @@
-"""Score the columns that predict a label beside a model: in one run, and pooled over folds."""
+"""Score shortcut columns as baselines for a model: in one run, and pooled over folds."""
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from medvid.evaluation.analysis.contrast import count_patients
-from medvid.evaluation.analysis.shortcuts.find import TASKS, Shortcut, answers_from, strongest
+from medvid.evaluation.analysis.shortcuts.find import TASKS, Shortcut, predict_from_column, select_strongest
 from medvid.evaluation.gather import Drawn
 from medvid.evaluation.scored import Scored
 from medvid.statistics.intervals import FEWEST_ALIKE, Interval, bootstrap_places, bound_share, by_group
@@ -18,13 +18,13 @@ from medvid_core.specs import OutputSpec
 
 @dataclass(frozen=True)
 class Rival:
-    """A column beside a model, on the test cases of all folds.
+    """A shortcut column compared with a model, on the test cases of all folds.
 
     Attributes:
         column: its name.
         metric: the first metric of the output that it predicts.
-        value: what the column reaches.
-        lead: the model's value minus that.
+        value: the score of the column alone.
+        lead: the model's score minus the column's.
     """
 
     column: str
@@ -39,24 +39,28 @@ class Rival:
         return self.lead.low > 0 if is_higher_better else self.lead.high < 0
 
 
-def _answered(metrics: Sequence[Metric | CaseMetric]) -> list[CaseMetric]:
-    """Return the metrics that a column's answers suffice for."""
-    return [m for m in metrics if isinstance(m, CaseMetric) and all(output.task in TASKS for output in m.outputs)]
+def _select_supported_metrics(metrics: Sequence[Metric | CaseMetric]) -> list[CaseMetric]:
+    """Return the metrics that can be computed from a column's predictions."""
+    return [
+        metric
+        for metric in metrics
+        if isinstance(metric, CaseMetric) and all(output.task in TASKS for output in metric.outputs)
+    ]
 
 
 def column_baselines(shortcuts: Sequence[Shortcut], scored: Scored) -> dict[str, dict[str, float]]:
     """Return the metrics of the strongest columns on a run's scored cases, by the name of the baseline."""
     cases = [row.scored for row in scored.rows if row["scored_frames"] and row.scored]
-    scorer = replace(scored.scorer, metrics=tuple(_answered(scored.scorer.metrics)))
-    found = {}
-    for shortcut in strongest(shortcuts):
+    scorer = replace(scored.scorer, metrics=tuple(_select_supported_metrics(scored.scorer.metrics)))
+    scores_by_baseline = {}
+    for shortcut in select_strongest(shortcuts):
         rows = []
-        for answer in answers_from(shortcut, scored.among, cases, scored.scorer.outputs):
+        for prediction in predict_from_column(shortcut, scored.among, cases, scored.scorer.outputs):
             rows.append(CaseRow(scored_frames=1))
-            rows[-1].scored = answer
+            rows[-1].scored = prediction
         if rows:
-            found[f"{shortcut.column} alone"] = scorer.summarise(rows)
-    return found
+            scores_by_baseline[f"{shortcut.column} alone"] = scorer.summarise(rows)
+    return scores_by_baseline
 
 
 def rivals(
@@ -67,22 +71,30 @@ def rivals(
     metrics: Sequence[Metric | CaseMetric],
     resamples: int,
 ) -> list[Rival]:
-    """Return the strongest columns beside a model; like it, they predict each of the ``folds`` from the other cases."""
-    found = []
-    for shortcut in strongest(shortcuts):
-        answers = [answers_from(shortcut, cases, fold, outputs) for fold in folds]
-        fitting = [(m, m.column(o)) for m in _answered(metrics) for o in m.outputs if o.name == shortcut.output]
-        if fitting and all(answers):
-            model, column = (Drawn([case for fold in each for case in fold]) for each in (folds, answers))
-            found.append(_rival(shortcut.column, model, column, *fitting[0], resamples))
-    return found
+    """Compare the strongest columns with a model. Like the model, they predict each fold from the other cases."""
+    comparisons = []
+    for shortcut in select_strongest(shortcuts):
+        predictions = [predict_from_column(shortcut, cases, fold, outputs) for fold in folds]
+        matching_metrics = [
+            (metric, metric.column(output))
+            for metric in _select_supported_metrics(metrics)
+            for output in metric.outputs
+            if output.name == shortcut.output
+        ]
+        if matching_metrics and all(predictions):
+            model_cases = Drawn([case for fold in folds for case in fold])
+            column_cases = Drawn([case for fold in predictions for case in fold])
+            metric, name = matching_metrics[0]
+            comparisons.append(_rival(shortcut.column, model_cases, column_cases, metric, name, resamples))
+    return comparisons
 
 
 def _rival(title: str, model: Drawn, column: Drawn, metric: CaseMetric, name: str, resamples: int) -> Rival:
-    def both(places: Integers) -> dict[str, float]:
-        ours, theirs = (metric.summarise(each.draw(places.tolist())).get(name, math.nan) for each in (model, column))
-        return {"value": theirs, "lead": ours - theirs}
+    def score_both(indices: Integers) -> dict[str, float]:
+        model_score = metric.summarise(model.draw(indices.tolist())).get(name, math.nan)
+        column_score = metric.summarise(column.draw(indices.tolist())).get(name, math.nan)
+        return {"value": column_score, "lead": model_score - column_score}
 
-    found = bootstrap_places([case.group_id for case in model], both, resamples)
+    intervals = bootstrap_places([case.group_id for case in model], score_both, resamples)
     patients = count_patients(metric, by_group(column).values())[name]
-    return Rival(title, name, bound_share(found["value"], patients), found["lead"])
+    return Rival(title, name, bound_share(intervals["value"], patients), intervals["lead"])

@@ -1,4 +1,4 @@
-"""What is known of a case besides its pictures, as categories from which a label might be guessed."""
+"""Turn a case's metadata and recording properties into categories from which a label might be predicted."""
 
 import contextlib
 from collections.abc import Mapping, Sequence
@@ -12,20 +12,20 @@ from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
 
-BANDS = 4
-"""A column of numbers is also tried in this many bands with equally many cases."""
+NUM_BANDS = 4
+"""A numeric column is also tested after binning it into this many quantile bands."""
 
 MOST_COLUMNS = 100
-"""Most columns of metadata that are tried: each one makes the tests of all others stricter and longer."""
+"""The limit on tested metadata columns: each one makes the tests of all others stricter and slower."""
 
 PROPERTIES = ("frame size", "frame rate", "pixel size", "number of frames")
-"""What is tried of the recording itself."""
+"""The properties of the recording itself that are tested."""
 
 
 def read_columns(cases: Sequence[Case], always: str = "") -> dict[str, list[str]]:
     """Return the cell of each case in the metadata, the stratum and the view, with one spelling for each value.
 
-    Of more than `MOST_COLUMNS`, those with the fewest values are taken, such as site and machine, and ``always``.
+    If there are more than `MOST_COLUMNS`, keep ``always`` and those with the fewest values, such as site and machine.
     """
     names = list(dict.fromkeys(name for case in cases for name in case.metadata))
     if len(names) > MOST_COLUMNS:
@@ -43,15 +43,15 @@ def categorise(cases: Sequence[Case], columns: Mapping[str, Sequence[str]]) -> d
 
     The `PROPERTIES` are added to the columns.
     """
-    unordered = {name for name, cells in columns.items() if _are_serial_numbers(cells, cases)}
+    serial_columns = {name for name, cells in columns.items() if _are_serial_numbers(cells, cases)}
     properties = zip(*map(_read_properties, cases), strict=True)
     texts = {**dict(zip(PROPERTIES, properties, strict=True)), **columns}
     categories = {}
     for name, cells in texts.items():
         distinct, categories[name, False] = np.unique(cells, return_inverse=True)
-        if len(distinct) > BANDS and name not in unordered and (numbers := read_numbers(cells)) is not None:
-            edges = np.nanquantile(numbers, np.linspace(0, 1, BANDS + 1)[1:-1])
-            categories[name, True] = np.where(np.isnan(numbers), BANDS, np.searchsorted(edges, numbers))
+        if len(distinct) > NUM_BANDS and name not in serial_columns and (numbers := read_numbers(cells)) is not None:
+            edges = np.nanquantile(numbers, np.linspace(0, 1, NUM_BANDS + 1)[1:-1])
+            categories[name, True] = np.where(np.isnan(numbers), NUM_BANDS, np.searchsorted(edges, numbers))
     return categories
 
 
@@ -66,7 +66,7 @@ def _read_properties(case: Case) -> tuple[str, str, str, str]:
 
 
 def _are_serial_numbers(values: Sequence[str], cases: Sequence[Case]) -> bool:
-    """Whether values are whole numbers that no two patients share: their order says only how they were listed."""
-    owned = {(value, case.group_id) for value, case in zip(values, cases, strict=True) if value}
-    are_whole = all(name_key(value).isdecimal() for value, _ in owned)
-    return are_whole and len(owned) == len({value for value, _ in owned})
+    """Return whether values are integers that no two patients share, so that their order has no meaning."""
+    value_patient_pairs = {(value, case.group_id) for value, case in zip(values, cases, strict=True) if value}
+    are_integers = all(name_key(value).isdecimal() for value, _ in value_patient_pairs)
+    return are_integers and len(value_patient_pairs) == len({value for value, _ in value_patient_pairs})

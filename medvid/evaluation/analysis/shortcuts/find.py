@@ -7,7 +7,7 @@ import numpy as np
 
 from medvid.evaluation.analysis.shortcuts.annotation import find_annotation_columns
 from medvid.evaluation.analysis.shortcuts.columns import PROPERTIES, categorise, read_columns
-from medvid.evaluation.analysis.shortcuts.lookup import HeldOut, Targets, predict
+from medvid.evaluation.analysis.shortcuts.lookup import LeaveOnePatientOut, Targets, predict
 from medvid.evaluation.results import is_better
 from medvid_core.arrays import Floats, Integers
 from medvid_core.data.cases import Case, Index
@@ -15,13 +15,13 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 
 TASKS = ("classification", "ordinal", "multilabel", "regression")
-LEVEL = 0.05
-"""The highest chance of any alarm in data whose columns say nothing, shared among all tests (Bonferroni)."""
-LEAST_EXPLAINED = 0.05
-"""A column must remove this share of the squared error: for two classes, a balanced accuracy of about 0.61."""
-MOST_CASES = 2000
-"""Most cases that are tested or learnt from, drawn at random: each one's file is opened for its frame size."""
-MOST_BASELINES = 3
+SIGNIFICANCE_LEVEL = 0.05
+"""The chance of any false alarm if no column is informative. It is divided among all tests (Bonferroni)."""
+MIN_EXPLAINED = 0.05
+"""A column must remove this fraction of the squared error: for two classes, a balanced accuracy of about 0.61."""
+MAX_CASES = 2000
+"""Larger data sets are subsampled to this size, because each case's file must be opened to read its frame size."""
+MAX_BASELINES = 3
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class Shortcut:
         in_bands: whether its numbers were divided into bands.
         output: the name of the output.
         target: that name, and the label or number if the output has several.
-        explained: the share of the squared error of a constant that it removes in unseen patients.
+        explained: the fraction of a constant prediction's squared error that it removes in held-out patients.
         balanced_accuracy: in unseen patients; None for numbers and grades.
         chance: the balanced accuracy of guessing; None likewise.
     """
@@ -48,19 +48,19 @@ class Shortcut:
 
 
 @dataclass(frozen=True)
-class _Question:
+class _PredictionProblem:
     """One target: the indices of the cases in which it is known, and its values there."""
 
     name: str
-    known: Integers
+    case_indices: Integers
     targets: Targets
 
 
 def find_shortcuts(cases: Sequence[Case], outputs: Sequence[OutputSpec], index: Index | None = None) -> list[Shortcut]:
     """Return the columns that predict a class, grade, label or number, the strongest first.
 
-    A column that restates the annotation is none. Nor have generated data any: their columns are the parameters from
-    which they are drawn.
+    Columns that restate the annotation are ignored. So are synthetic cases, whose columns are the parameters from
+    which they were generated.
 
     Args:
         cases: those to test, with the targets of ``outputs``.
@@ -68,117 +68,131 @@ def find_shortcuts(cases: Sequence[Case], outputs: Sequence[OutputSpec], index: 
         index: their data set as it was read, with the classes before ``evaluate.map`` and the labels that the model
             does not predict.
     """
-    asked = [output for output in outputs if output.task in TASKS]
-    cases = _sample([case for case in cases if _recorded(case) and any(o.name in case.targets for o in asked)])
+    supported_outputs = [output for output in outputs if output.task in TASKS]
+    cases = _sample(
+        [
+            case
+            for case in cases
+            if _is_recorded(case) and any(output.name in case.targets for output in supported_outputs)
+        ]
+    )
     if not cases:
         return []
     cells = read_columns(cases)
     annotation = find_annotation_columns(cells, cases, outputs)
     if index is not None:
-        as_read = _sample([case for case in index.cases if case.targets])
-        annotation |= find_annotation_columns(read_columns(as_read), as_read, index.outputs) if as_read else set()
+        original_cases = _sample([case for case in index.cases if case.targets])
+        if original_cases:
+            annotation |= find_annotation_columns(read_columns(original_cases), original_cases, index.outputs)
     columns = categorise(cases, {name: cells[name] for name in cells if name not in annotation})
-    tests = [
-        (output, question, key, categories[question.known])
-        for output in asked
-        for question in _questions(cases, output)
-        if question.targets.patients.max() and np.ptp(question.targets.values, axis=0).any()
-        for key, categories in columns.items()
-        if np.ptp(categories[question.known])
-    ]
-    found: dict[tuple[str, str], Shortcut] = {}
-    for output, question, (column, in_bands), categories in tests:
-        held_out = HeldOut(question.targets)
-        other = found.get((column, question.name))
-        explained = held_out.explained(categories)
-        if explained < (other.explained if other else LEAST_EXPLAINED):
+    tests = []
+    for output in supported_outputs:
+        for problem in _iterate_problems(cases, output):
+            has_several_patients = problem.targets.patients.max() > 0
+            if not has_several_patients or not np.ptp(problem.targets.values, axis=0).any():
+                continue
+            for key, categories in columns.items():
+                if np.ptp(categories[problem.case_indices]):  # a constant column predicts nothing
+                    tests.append((output, problem, key, categories[problem.case_indices]))
+    shortcuts: dict[tuple[str, str], Shortcut] = {}
+    for output, problem, (column, in_bands), categories in tests:
+        held_out = LeaveOnePatientOut(problem.targets)
+        previous = shortcuts.get((column, problem.name))
+        explained = held_out.compute_explained(categories)
+        if explained < (previous.explained if previous else MIN_EXPLAINED):
             continue
-        accuracy, chance = scores = _accuracy(question, held_out.predict(categories))
+        accuracy, chance = scores = _compute_balanced_accuracy(problem, held_out.predict(categories))
         if accuracy is not None and chance is not None and not is_better(accuracy, chance, is_higher_better=True):
             continue
-        if held_out.beats_chance(categories, LEVEL / len(tests)):
-            found[column, question.name] = Shortcut(column, in_bands, output.name, question.name, explained, *scores)
-    return sorted(found.values(), key=lambda shortcut: -shortcut.explained)
+        if held_out.beats_chance(categories, SIGNIFICANCE_LEVEL / len(tests)):
+            shortcuts[column, problem.name] = Shortcut(column, in_bands, output.name, problem.name, explained, *scores)
+    return sorted(shortcuts.values(), key=lambda shortcut: -shortcut.explained)
 
 
-def _recorded(case: Case) -> bool:
+def _is_recorded(case: Case) -> bool:
     return any(source.paths or source.url for source in case.streams.values())
 
 
 def _sample(cases: Sequence[Case]) -> list[Case]:
     ordered = sorted(cases, key=lambda case: case.case_id)
-    return [ordered[place] for place in sorted(np.random.default_rng(0).permutation(len(ordered))[:MOST_CASES])]
+    return [ordered[index] for index in sorted(np.random.default_rng(0).permutation(len(ordered))[:MAX_CASES])]
 
 
-def _questions(cases: Sequence[Case], output: OutputSpec) -> Iterator[_Question]:
-    """Yield one question for a class or grade, and one for each label or number that some case has."""
-    separate = output.task in ("multilabel", "regression")
-    count = len(output.classes)
-    width = count if separate else 1
-    of_classes = output.task in ("classification", "multilabel")
+def _iterate_problems(cases: Sequence[Case], output: OutputSpec) -> Iterator[_PredictionProblem]:
+    """Yield one problem for a class or grade, and one for each label or regression target that some case has."""
+    is_per_column = output.task in ("multilabel", "regression")
+    num_classes = len(output.classes)
+    width = num_classes if is_per_column else 1
+    is_categorical = output.task in ("classification", "multilabel")
     true = np.array([np.broadcast_to(case.targets.get(output.name, np.nan), width) for case in cases], np.float64)
-    numbers: dict[str, int] = {}  # in order of appearance, so that pseudonyms change nothing
-    patients = np.array([numbers.setdefault(case.group_id, len(numbers)) for case in cases])
-    for place, column in enumerate(true.T):
-        known = np.flatnonzero(~np.isnan(column))
-        values = column[known, None]
-        if of_classes:
-            values = values == np.arange(2 if separate else count)
+    patient_indices: dict[str, int] = {}  # in order of appearance, so that pseudonyms change nothing
+    patients = np.array([patient_indices.setdefault(case.group_id, len(patient_indices)) for case in cases])
+    for index, column in enumerate(true.T):
+        case_indices = np.flatnonzero(~np.isnan(column))
+        values = column[case_indices, None]
+        if is_categorical:
+            values = values == np.arange(2 if is_per_column else num_classes)
         elif output.task == "ordinal":
-            values = values > np.arange(count - 1)
-        name = f"{output.name}/{output.classes[place]}" if width > 1 else output.name
-        if len(known):
-            yield _Question(name, known, Targets.of(values.astype(np.float64), patients[known], of_classes))
+            values = values > np.arange(num_classes - 1)
+        name = f"{output.name}/{output.classes[index]}" if width > 1 else output.name
+        if len(case_indices):
+            yield _PredictionProblem(
+                name, case_indices, Targets.build(values.astype(np.float64), patients[case_indices], is_categorical)
+            )
 
 
-def _accuracy(question: _Question, predicted: Floats) -> tuple[float | None, float | None]:
+def _compute_balanced_accuracy(problem: _PredictionProblem, predicted: Floats) -> tuple[float | None, float | None]:
     """Return the balanced accuracy over cases and that of guessing; None unless the targets are classes."""
-    if not question.targets.balanced:
+    if not problem.targets.balanced:
         return None, None
-    true = question.targets.values.argmax(1)
-    chosen = np.isclose(predicted, predicted.max(1, keepdims=True))
-    credit = chosen[np.arange(len(true)), true] / chosen.sum(1)  # a tie is a guess
-    recalls = [credit[true == each].mean() for each in np.unique(true)]
+    true = problem.targets.values.argmax(1)
+    is_best = np.isclose(predicted, predicted.max(1, keepdims=True))
+    credit = is_best[np.arange(len(true)), true] / is_best.sum(1)  # a tie is a guess
+    recalls = [credit[true == true_class].mean() for true_class in np.unique(true)]
     return float(np.mean(recalls)), 1 / len(recalls)
 
 
-def strongest(shortcuts: Sequence[Shortcut]) -> list[Shortcut]:
+def select_strongest(shortcuts: Sequence[Shortcut]) -> list[Shortcut]:
     """Return the shortcuts that become baselines: the best of each column, for the first few columns."""
     best: dict[str, Shortcut] = {}
     for shortcut in shortcuts:
         best.setdefault(shortcut.column, shortcut)
-    return list(best.values())[:MOST_BASELINES]
+    return list(best.values())[:MAX_BASELINES]
 
 
-def answers_from(
+def predict_from_column(
     shortcut: Shortcut, cases: Sequence[Case], scored: Sequence[ScoredCase], outputs: Sequence[OutputSpec]
 ) -> list[ScoredCase]:
-    """Return scored cases as a column predicts them, having learnt from the other cases; empty if these do not suffice.
+    """Predict scored cases from a column alone, fitted to the other cases; empty if those are not sufficient.
 
     Args:
         shortcut: names the column.
-        cases: the scored cases and those to learn from.
+        cases: the scored cases and those to fit to.
         scored: a model's predictions, with the ground truth.
-        outputs: what the model predicts; only those with one of `TASKS` are answered.
+        outputs: what the model predicts; only outputs with one of `TASKS` get a prediction.
     """
     by_id = {case.case_id: case for case in cases}
-    tested = {case.case_id for case in scored}
-    training = _sample([case for case in cases if case.case_id not in tested and case.targets])
-    if not training or not tested or not tested <= by_id.keys():
+    tested_ids = {case.case_id for case in scored}
+    training = _sample([case for case in cases if case.case_id not in tested_ids and case.targets])
+    if not training or not tested_ids or not tested_ids <= by_id.keys():
         return []
-    both = [*training, *(by_id[case.case_id] for case in scored)]
-    columns = categorise(both, read_columns(both, shortcut.column))
+    all_cases = [*training, *(by_id[case.case_id] for case in scored)]
+    columns = categorise(all_cases, read_columns(all_cases, shortcut.column))
     categories = columns.get((shortcut.column, shortcut.in_bands), columns.get((shortcut.column, False)))
     if categories is None:
         return []
     predicted = {}
     for output in (output for output in outputs if output.task in TASKS):
-        parts = [
-            predict(q.targets, categories[q.known], categories[len(training) :]) for q in _questions(training, output)
+        blocks = [
+            predict(problem.targets, categories[problem.case_indices], categories[len(training) :])
+            for problem in _iterate_problems(training, output)
         ]
-        if len(parts) < (len(output.classes) if output.task in ("multilabel", "regression") else 1):
+        num_problems = len(output.classes) if output.task in ("multilabel", "regression") else 1
+        if len(blocks) < num_problems:
             return []
-        predicted[output.name] = np.hstack([part[:, 1:] if output.task == "multilabel" else part for part in parts])
+        if output.task == "multilabel":
+            blocks = [block[:, 1:] for block in blocks]  # keep the probability that the label is present
+        predicted[output.name] = np.hstack(blocks)
     return [
         replace(case, predicted={name: values[row] for name, values in predicted.items()}, uncalibrated={})
         for row, case in enumerate(scored)
@@ -189,17 +203,21 @@ def shortcut_warnings(shortcuts: Sequence[Shortcut]) -> list[str]:
     """Return a warning for each target that columns predict."""
     lines = []
     for target in dict.fromkeys(shortcut.target for shortcut in shortcuts):
-        own = [shortcut for shortcut in shortcuts if shortcut.target == target]
-        chance = own[0].chance
+        matches = [shortcut for shortcut in shortcuts if shortcut.target == target]
+        chance = matches[0].chance
         if chance is None:
-            scores = "Share of the variance explained: " + ", ".join(f"{s.column} {s.explained:.2f}" for s in own)
+            by_column = ", ".join(f"{match.column} {match.explained:.2f}" for match in matches)
+            scores = f"Share of the variance explained: {by_column}"
         else:
-            named = ", ".join(f"{s.column} {s.balanced_accuracy:.2f}" for s in own)
-            scores = f"Balanced accuracy: {named}; guessing {chance:.2f}"
+            by_column = ", ".join(f"{match.column} {match.balanced_accuracy:.2f}" for match in matches)
+            scores = f"Balanced accuracy: {by_column}; guessing {chance:.2f}"
         lines.append(
             f"'{target}' can be predicted in unseen patients without looking at the video. {scores}. A model may learn "
-            f"'{own[0].column}' instead: it has to beat that, and be tested on data where the two are unrelated."
+            f"'{matches[0].column}' instead: it has to beat that, and be tested on data where the two are unrelated."
         )
-        if copies := [f"'{s.column}'" for s in own if s.balanced_accuracy == 1 and s.column not in PROPERTIES]:
+        copies = [
+            f"'{match.column}'" for match in matches if match.balanced_accuracy == 1 and match.column not in PROPERTIES
+        ]
+        if copies:
             lines[-1] += f" If {' or '.join(copies)} is only another code for '{target}', remove that column."
     return lines

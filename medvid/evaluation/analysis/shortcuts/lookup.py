@@ -1,7 +1,8 @@
-"""The predictor that looks up a case's category, and the test of whether it beats chance; on arrays.
+"""Target encoding, which predicts a target from a case's category alone, and a permutation test against chance.
 
-It answers with the weighted mean target of the other patients in the category, shrunk towards that of all by the weight
-of one patient. A category that no other patient has gets the overall mean, so an identifier predicts nothing.
+The prediction is the weighted mean target of the other patients in the category, shrunk towards the overall mean with
+the weight of one patient. A category that no other patient has gets the overall mean, so an identifier predicts
+nothing.
 """
 
 import math
@@ -11,13 +12,13 @@ import numpy as np
 
 from medvid_core.arrays import Floats, Integers
 
-_PERMUTATIONS = 2000
-"""Most permutations of a test, unless its level cannot be reached with so few."""
+_MAX_PERMUTATIONS = 2000
+"""The limit on the permutations of a test, unless its significance level cannot be reached with so few."""
 
 
 @dataclass(frozen=True)
 class Targets:
-    """What is to be predicted of N cases.
+    """The targets of N cases, with their patients and sample weights.
 
     Attributes:
         values: [N,K]; classes are one-hot.
@@ -32,62 +33,65 @@ class Targets:
     balanced: bool
 
     @classmethod
-    def of(cls, values: Floats, patients: Integers, balanced: bool) -> Targets:
+    def build(cls, values: Floats, patients: Integers, balanced: bool) -> Targets:
         """Weigh every case the same, as training and metrics do; if ``balanced``, every class."""
         patients = np.unique(patients, return_inverse=True)[1]
         weights = 1 / (values @ values.sum(0)) if balanced else np.ones(len(values))
         return cls(values, patients, weights * (patients.max() + 1) / weights.sum(), balanced)
 
-    def sums(self, groups: Integers, least: int = 0) -> Floats:
+    def sum_by_group(self, groups: Integers, min_groups: int = 0) -> Floats:
         """Return the weighted sum of the values in each group, and last the sum of the weights, [groups,K+1]."""
         columns = (*(self.values.T * self.weights), self.weights)
-        return np.stack([np.bincount(groups, column, least) for column in columns], 1)
+        return np.stack([np.bincount(groups, column, min_groups) for column in columns], 1)
 
 
-def predict(targets: Targets, categories: Integers, new: Integers) -> Floats:
+def predict(targets: Targets, categories: Integers, new_categories: Integers) -> Floats:
     """Return the prediction [M,K] for new cases from their categories [M], given those of the known cases [N]."""
-    sums = targets.sums(categories, int(new.max()) + 1)
+    sums = targets.sum_by_group(categories, int(new_categories.max()) + 1)
     total = sums.sum(0)
-    return _shrunk(sums[new], total[:-1] / total[-1])
+    return _compute_shrunk_mean(sums[new_categories], total[:-1] / total[-1])
 
 
-def _shrunk(sums: Floats, overall: Floats) -> Floats:
+def _compute_shrunk_mean(sums: Floats, overall: Floats) -> Floats:
     mean: Floats = (sums[:, :-1] + overall) / (sums[:, -1:] + 1)
     return mean
 
 
-class HeldOut:
-    """Predicts every patient from all others; needs two patients."""
+class LeaveOnePatientOut:
+    """Predicts each patient's cases from all other patients. It needs at least two patients."""
 
     def __init__(self, targets: Targets) -> None:
         self.targets = targets
-        own = targets.sums(targets.patients)
-        others = (own.sum(0) - own)[targets.patients]
-        # without a patient, its classes would weigh less than the others, which counts against the right answer
-        self.rebalance = own.sum(0)[:-1] / np.maximum(others[:, :-1], 1e-9) * (others[:, :-1] > 1e-9)
-        others = self._balanced(others)
-        self.overall = others[:, :-1] / others[:, -1:]
-        self.error = self._error(self.overall)
+        patient_sums = targets.sum_by_group(targets.patients)
+        other_sums = (patient_sums.sum(0) - patient_sums)[targets.patients]
+        # Holding out a patient lowers the weight of their classes, which would bias against the true class.
+        self.rebalance = patient_sums.sum(0)[:-1] / np.maximum(other_sums[:, :-1], 1e-9) * (other_sums[:, :-1] > 1e-9)
+        other_sums = self._rebalance_sums(other_sums)
+        self.overall = other_sums[:, :-1] / other_sums[:, -1:]
+        self.error = self._compute_error(self.overall)
 
-    def _balanced(self, sums: Floats) -> Floats:
+    def _rebalance_sums(self, sums: Floats) -> Floats:
         """Return sums over the other patients [N,K+1] with the weights that these alone would get."""
         if not self.targets.balanced:
             return sums
         classes = sums[:, :-1] * self.rebalance
         return np.hstack([classes, classes.sum(1, keepdims=True)])
 
-    def _error(self, predicted: Floats) -> float:
+    def _compute_error(self, predicted: Floats) -> float:
         return float(self.targets.weights @ ((predicted - self.targets.values) ** 2).sum(1))
 
     def predict(self, categories: Integers) -> Floats:
         """Return the prediction [N,K] from the categories [N]."""
         targets = self.targets
         pairs = np.unique(categories * len(categories) + targets.patients, return_inverse=True)[1]
-        return _shrunk(self._balanced(targets.sums(categories)[categories] - targets.sums(pairs)[pairs]), self.overall)
+        return _compute_shrunk_mean(
+            self._rebalance_sums(targets.sum_by_group(categories)[categories] - targets.sum_by_group(pairs)[pairs]),
+            self.overall,
+        )
 
-    def explained(self, categories: Integers) -> float:
-        """Return the share of the squared error of the overall mean that the categories [N] remove."""
-        return 1 - self._error(self.predict(categories)) / self.error
+    def compute_explained(self, categories: Integers) -> float:
+        """Return the fraction of the overall mean's squared error that the categories [N] remove."""
+        return 1 - self._compute_error(self.predict(categories)) / self.error
 
     def beats_chance(self, categories: Integers, level: float) -> bool:
         """Whether a permutation test over patients has a p-value of at most ``level``.
@@ -95,18 +99,20 @@ class HeldOut:
         Each patient gets the categories of another, in random order, repeated if that one has fewer cases.
         """
         patients = self.targets.patients
-        observed = self.explained(categories)
-        random = np.random.default_rng(0)
+        observed = self.compute_explained(categories)
+        rng = np.random.default_rng(0)
         counts = np.bincount(patients)
         starts = counts.cumsum() - counts
-        place = np.empty_like(patients)
-        place[np.argsort(patients, kind="stable")] = np.arange(len(patients)) - np.repeat(starts, counts)
-        allowed = max(1, min(10, int(level * _PERMUTATIONS)))
-        reached = 1  # by the data as they are
-        for _ in range(math.ceil(allowed / level) - 1):
-            shuffled = categories[np.argsort(patients + random.random(len(patients)))]
-            donors = random.permutation(len(counts))[patients]
-            reached += self.explained(shuffled[starts[donors] + place % counts[donors]]) >= observed - 1e-9
-            if reached > allowed:
+        index_in_patient = np.empty_like(patients)
+        index_in_patient[np.argsort(patients, kind="stable")] = np.arange(len(patients)) - np.repeat(starts, counts)
+        max_exceedances = max(1, min(10, int(level * _MAX_PERMUTATIONS)))
+        num_exceedances = 1  # the observed data count as one permutation
+        for _ in range(math.ceil(max_exceedances / level) - 1):
+            shuffled = categories[np.argsort(patients + rng.random(len(patients)))]
+            donors = rng.permutation(len(counts))[patients]
+            permuted = shuffled[starts[donors] + index_in_patient % counts[donors]]
+            if self.compute_explained(permuted) >= observed - 1e-9:
+                num_exceedances += 1
+            if num_exceedances > max_exceedances:
                 return False
         return True

@@ -1,6 +1,6 @@
-"""A hidden Markov model of the order and the length of classes (Rabiner, 1989).
+"""A hidden Markov model of the order and the duration of classes (Rabiner, 1989).
 
-It is written here because hmmlearn can neither continue a stream nor be exported.
+It is implemented here because hmmlearn can neither continue a stream nor be exported.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,15 +13,15 @@ from torch import Tensor, nn
 from medvid.statistics.segments import measure_segments
 
 STATES_PER_CLASS = 2
-"""A segment passes through so many states. With a single one, its likeliest length would be one frame."""
+"""The states that a segment passes through. With a single state, its likeliest length would be one frame."""
 
-_UNSEEN_CHANGE = 0.01
-"""The share of segments that end in any class at all. It allows other orders, and the recovery from an error."""
+_TRANSITION_SMOOTHING = 0.01
+"""The fraction of segments that may be followed by any class. This allows unseen orders, and recovery from errors."""
 
-_UNSEEN_END = 0.1
-"""The share of recordings that begin, or end, in any class at all."""
+_ENDPOINT_SMOOTHING = 0.1
+"""The fraction of recordings that may begin, or end, in any class."""
 
-_LEAST = 1e-12
+_EPSILON = 1e-12
 
 
 @torch.library.custom_op("medvid::predict_states", mutates_args=())
@@ -33,7 +33,7 @@ def predict_states(likelihoods: Tensor, first: Tensor, transitions: Tensor) -> T
         first: the result for the first frame, [B,S].
         transitions: from the row's state to the column's, [S,S].
     """
-    frames, current, matrix = (each.numpy(force=True) for each in (likelihoods, first, transitions))
+    frames, current, matrix = (tensor.numpy(force=True) for tensor in (likelihoods, first, transitions))
     predicted = np.empty(frames.shape, frames.dtype)
     for frame in range(frames.shape[1]):  # such small steps are quickest in NumPy, even beside a GPU
         predicted[:, frame] = current
@@ -48,12 +48,12 @@ predict_states.register_fake(lambda likelihoods, first, transitions: likelihoods
 class MarkovChain(nn.Module):
     """Turns the evidence of each frame, logits [B,T,K], into probabilities that respect the order of the classes.
 
-    Until it is fitted, any class may follow any other, so that each frame is answered by its own evidence.
+    Until it is fitted, any class may follow any other, so each frame is classified by its own evidence.
 
     Attributes:
         transitions: the probability of going from the row's state to the column's in one frame, [S,S].
-        first: how often a training recording began in each state, [S].
-        last: how often one ended there, [S].
+        first: the fraction of training recordings that began in each state, [S].
+        last: the fraction that ended in each state, [S].
     """
 
     transitions: Tensor
@@ -62,19 +62,20 @@ class MarkovChain(nn.Module):
 
     def __init__(self, classes: int) -> None:
         super().__init__()
-        self.classes, self.states = classes, classes * STATES_PER_CLASS
+        self.classes = classes
+        self.states = classes * STATES_PER_CLASS
         self.register_buffer("transitions", torch.empty(self.states, self.states))
         self.register_buffer("first", torch.empty(self.states))
         self.register_buffer("last", torch.empty(self.states))
         self.reset()
 
     def reset(self) -> None:
-        """Forget the fit."""
+        """Reset all probabilities to uniform."""
         for buffer in self.buffers():
             buffer.fill_(1 / self.states)
 
     def fit(self, recordings: Sequence[Tensor]) -> None:
-        """Count the changes and the frames of each class in labels [T], which are -1 where unknown."""
+        """Estimate the probabilities by counting transitions and frames in labels [T], which are -1 where unknown."""
         changes = np.zeros((self.classes, self.classes))
         visits, frames, first, last = np.zeros((4, self.classes))
         for labels in recordings:
@@ -84,27 +85,28 @@ class MarkovChain(nn.Module):
             np.add.at(frames, order, lengths)
             first[order[0]] += 1
             last[order[-1]] += 1
-        visits, frames = visits.clip(1), frames.clip(1)
-        paces = np.minimum(0.9, STATES_PER_CLASS * visits / frames)
+        visits = visits.clip(1)
+        frames = frames.clip(1)
+        advance_rates = np.minimum(0.9, STATES_PER_CLASS * visits / frames)
         transitions = np.zeros((self.states, self.states))
         for state, row in enumerate(transitions):
-            own, place = divmod(state, STATES_PER_CLASS)
-            if place + 1 < STATES_PER_CLASS:
-                row[state + 1] = paces[own]
+            class_index, position = divmod(state, STATES_PER_CLASS)
+            if position + 1 < STATES_PER_CLASS:
+                row[state + 1] = advance_rates[class_index]
             else:
-                row[::STATES_PER_CLASS] = paces[own] * changes[own] / visits[own]
-            row += _UNSEEN_CHANGE * visits[own] / frames[own] / self.states
+                row[::STATES_PER_CLASS] = advance_rates[class_index] * changes[class_index] / visits[class_index]
+            row += _TRANSITION_SMOOTHING * visits[class_index] / frames[class_index] / self.states
             row[state] += 1 - row.sum()
         self.transitions.copy_(torch.from_numpy(transitions))
         for buffer, counts in ((self.first, first), (self.last, last)):
             buffer.copy_(torch.from_numpy(counts.repeat(STATES_PER_CLASS) / (STATES_PER_CLASS * counts.sum())))
 
-    def begin(self, batch: int, anywhere: float = _UNSEEN_END) -> Tensor:
-        """Return the probabilities [B,S] before the first frame, if this share of recordings begins anywhere."""
+    def begin(self, batch: int, anywhere: float = _ENDPOINT_SMOOTHING) -> Tensor:
+        """Return the initial state probabilities [B,S]. The fraction ``anywhere`` of them is spread uniformly."""
         return ((1 - anywhere) * self.first + anywhere / self.states).expand(batch, -1)
 
     def filter(self, evidence: Tensor, state: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Answer from the frames so far.
+        """Classify each frame from the frames up to it (forward filtering).
 
         Returns:
             The logits of the classes [B,T,K], the log-likelihood of each frame [B,T], and the next state [B,S].
@@ -120,25 +122,26 @@ class MarkovChain(nn.Module):
         )
 
     def smooth(self, evidence: Tensor) -> Tensor:
-        """Answer from all frames: return the logits of the classes, [B,T,K]."""
-        likelihoods, batch = self._spread_over_states(evidence), evidence.shape[0]
-        end = ((1 - _UNSEEN_END) * self.last + _UNSEEN_END / self.classes).expand(batch, -1)
+        """Classify each frame from all frames (forward-backward smoothing), and return logits [B,T,K]."""
+        likelihoods = self._spread_over_states(evidence)
+        batch = evidence.shape[0]
+        end = ((1 - _ENDPOINT_SMOOTHING) * self.last + _ENDPOINT_SMOOTHING / self.classes).expand(batch, -1)
         from_past = predict_states(likelihoods.detach(), self.begin(batch), self.transitions)
         from_future = predict_states(likelihoods.detach().flip(1), end, self.transitions.T).flip(1)
         joint = from_past * likelihoods * from_future
         return self._sum_over_states(joint / joint.sum(2, keepdim=True))
 
     def onnx_translations(self) -> dict[Callable[..., Any], Callable[..., Any]]:
-        """Return how `predict_states` is written in ONNX. Needs onnxscript."""
+        """Return the ONNX translation of `predict_states`. Needs onnxscript."""
         from medvid.fitting.layers.decoding.onnx import scan_states
 
         return {torch.ops.medvid.predict_states.default: scan_states}
 
     def _spread_over_states(self, evidence: Tensor) -> Tensor:
-        return torch.stack([evidence.float().softmax(2) + _LEAST] * STATES_PER_CLASS, 3).flatten(2)
+        return torch.stack([evidence.float().softmax(2) + _EPSILON] * STATES_PER_CLASS, 3).flatten(2)
 
     def _sum_over_states(self, probabilities: Tensor) -> Tensor:
-        return (torch.unflatten(probabilities, 2, (self.classes, STATES_PER_CLASS)).sum(3) + _LEAST).log()
+        return (torch.unflatten(probabilities, 2, (self.classes, STATES_PER_CLASS)).sum(3) + _EPSILON).log()
 
 
 def list_segments(labels: Tensor) -> tuple[list[int], list[int]]:

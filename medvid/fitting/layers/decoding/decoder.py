@@ -1,4 +1,4 @@
-"""Turn the scores of frames into the evidence that the Markov chain follows."""
+"""Blend the per-frame scores of the network and the probes into the evidence for the Markov chain."""
 
 from typing import NamedTuple
 
@@ -7,21 +7,21 @@ from torch import Tensor, nn
 
 from medvid.fitting.layers.decoding.chain import MarkovChain
 from medvid.fitting.layers.decoding.memory import Memory, StackBuilder, State
-from medvid.fitting.layers.decoding.probe import FrameProbe, subtract_own_look
+from medvid.fitting.layers.decoding.probe import FrameProbe, subtract_running_mean
 
-_USUAL_START = 7.0
+_NORMAL_START_LOG_ODDS = 7.0
 """The log-odds, before any frame is seen, that a recording begins as the training recordings do."""
 
 
 class Blend(NamedTuple):
-    """How much each part counts. By default, the network answers alone.
+    """The weights of a decoder's components. By default, only the network is used.
 
     Attributes:
-        network: the factor of the network's logits.
-        probe: that of the probe's.
-        relative: 1 if the probe may read each frame relative to the recording so far, and otherwise 0.
-        memory: the share of the evidence that comes from Mamba.
-        strength: the factor of all evidence, which weighs it against the order of the classes.
+        network: the factor on the network's logits.
+        probe: the factor on the probe's logits.
+        relative: 1 if the probe may use features relative to the recording's running mean, and otherwise 0.
+        memory: the fraction of the evidence that comes from Mamba.
+        strength: the factor on all evidence, which weighs it against the chain's prior on the order of classes.
     """
 
     network: float = 1.0
@@ -40,15 +40,15 @@ class Scores(NamedTuple):
 
 
 class DecoderState(NamedTuple):
-    """What a stream keeps. Its size does not grow.
+    """The state of a stream. Its size is constant.
 
     Attributes:
         total: the sum of the features so far, [B,1,D].
         frames: the number of frames so far, [B,1,1].
         from_start: the chain's state if the recording began as usual, [B,S].
         from_anywhere: its state if the recording began anywhere, [B,S].
-        usual_start: the log-odds of the former, [B,1].
-        chain: the state behind the answers, [B,S].
+        usual_start: the log-odds that the recording began as usual, [B,1].
+        chain: the state of the chain that gives the predictions, [B,S].
         memory: Mamba's state; None if all frames come at once.
     """
 
@@ -62,20 +62,21 @@ class DecoderState(NamedTuple):
 
 
 class Decoder(nn.Module):
-    """The decoder of one output. `score`, `join` and `recall` make the evidence, which ``chain`` turns into answers."""
+    """The decoder of one output. `score`, `join` and `recall` compute the evidence, which ``chain`` then decodes."""
 
     blend: Tensor
 
     def __init__(self, width: int, classes: int, build_stack: StackBuilder) -> None:
         super().__init__()
         self.width = width
-        self.plain, self.relative = FrameProbe(width, classes), FrameProbe(width, classes)
+        self.plain = FrameProbe(width, classes)
+        self.relative = FrameProbe(width, classes)
         self.memory = Memory(classes, build_stack)
         self.chain = MarkovChain(classes)
         self.register_buffer("blend", torch.tensor(Blend()))
 
     def set_blend(self, blend: Blend) -> None:
-        """Store how much each part counts."""
+        """Store the weights of the components."""
         self.blend.copy_(torch.tensor(blend))
 
     def begin(self, batch: int) -> DecoderState:
@@ -85,7 +86,7 @@ class Decoder(nn.Module):
             frames=self.blend.new_zeros(batch, 1, 1),
             from_start=self.chain.begin(batch, anywhere=0.0),
             from_anywhere=self.chain.begin(batch, anywhere=1.0),
-            usual_start=self.blend.new_full((batch, 1), _USUAL_START),
+            usual_start=self.blend.new_full((batch, 1), _NORMAL_START_LOG_ODDS),
             chain=self.chain.begin(batch),
         )
 
@@ -99,27 +100,29 @@ class Decoder(nn.Module):
         """Apply both probes."""
         if not self.width:
             return Scores(logits, torch.zeros_like(logits), torch.zeros_like(logits)), state
-        relative = self.relative(subtract_own_look(features, state.total, state.frames))
+        relative = self.relative(subtract_running_mean(features, state.total, state.frames))
         total = state.total + features.sum(1, keepdim=True)
         state = state._replace(total=total, frames=state.frames + features.shape[1])
         return Scores(logits, self.plain(features), relative), state
 
     def join(self, scores: Scores, state: DecoderState) -> tuple[Tensor, DecoderState]:
-        """Add up the scores.
+        """Blend the scores into evidence [B,T,K].
 
-        Relative features make any beginning look like the usual one. They therefore count only as far as the single
-        frames suggest that the recording did begin as usual.
+        Relative features make any beginning look like the usual one. So they are weighted by the probability, judged
+        from the plain features, that the recording did begin as usual.
         """
-        network, probe, relative, _, strength = self.blend.unbind()
-        _, if_usual, from_start = self.chain.filter(strength * scores.plain, state.from_start)
-        _, otherwise, from_anywhere = self.chain.filter(strength * scores.plain, state.from_anywhere)
-        usual_start = state.usual_start + (if_usual - otherwise).cumsum(1)
-        probed = scores.plain + relative * usual_start.sigmoid()[..., None] * (scores.relative - scores.plain)
+        network_weight, probe_weight, relative_weight, _, strength = self.blend.unbind()
+        _, normal_start_likelihood, from_start = self.chain.filter(strength * scores.plain, state.from_start)
+        _, late_start_likelihood, from_anywhere = self.chain.filter(strength * scores.plain, state.from_anywhere)
+        usual_start = state.usual_start + (normal_start_likelihood - late_start_likelihood).cumsum(1)
+        probe_logits = scores.plain + relative_weight * usual_start.sigmoid()[..., None] * (
+            scores.relative - scores.plain
+        )
         state = state._replace(from_start=from_start, from_anywhere=from_anywhere, usual_start=usual_start[:, -1:])
-        return network * scores.network + probe * probed, state
+        return network_weight * scores.network + probe_weight * probe_logits, state
 
     def recall(self, evidence: Tensor, state: DecoderState) -> tuple[Tensor, DecoderState]:
-        """Give Mamba its share, and scale the evidence for the chain."""
-        *_, share, strength = self.blend.unbind()
+        """Blend in Mamba's output, and scale the evidence for the chain."""
+        *_, memory_weight, strength = self.blend.unbind()
         recalled, memory = self.memory(evidence, state.memory)
-        return strength * (evidence + share * (recalled - evidence)), state._replace(memory=memory)
+        return strength * (evidence + memory_weight * (recalled - evidence)), state._replace(memory=memory)

@@ -13,11 +13,11 @@ from medvid.prediction.abilities import LIVE, SINGLE_FRAMES
 from medvid_core.specs import OutputSpec
 
 EVIDENCE = ":evidence"
-"""After the name of an output: what a step has given to the Markov chain."""
+"""Suffix of an output's name, for the evidence that a streaming step passed to the Markov chain."""
 
 
 class Decoders(FittedLayer):
-    """Follows each output of classes of frames through a recording. It changes no answer until training has ended.
+    """Decodes each frame-classification output over a recording. It has no effect until it is fitted after training.
 
     Args:
         outputs: all of the task ``frame_classification``.
@@ -32,7 +32,9 @@ class Decoders(FittedLayer):
         self, outputs: Sequence[OutputSpec], width: int, network_sees_time: bool, build_stack: StackBuilder
     ) -> None:
         super().__init__()
-        self.outputs, self.width, self.network_sees_time = tuple(outputs), width, network_sees_time
+        self.outputs = tuple(outputs)
+        self.width = width
+        self.network_sees_time = network_sees_time
         self.each = nn.ModuleList(Decoder(width, len(output.classes), build_stack) for output in outputs)
         self.register_buffer("is_fitted", torch.zeros(()))
 
@@ -43,41 +45,45 @@ class Decoders(FittedLayer):
 
     def forward(self, logits: Mapping[str, Tensor], features: Tensor, real: Tensor) -> dict[str, Tensor]:
         """Return the logits [B,T,K] given all frames of a clip. Those that are not ``real`` [B,T] give no evidence."""
-        found = {}
+        smoothed = {}
         for name, decoder in self.items():
             evidence, _ = decoder(logits[name], features, decoder.begin(features.shape[0]))
-            found[name] = decoder.chain.smooth(evidence * real[..., None])
-        return found
+            smoothed[name] = decoder.chain.smooth(evidence * real[..., None])
+        return smoothed
 
     def initial_state(self, batch: int) -> State:
-        """Return what ``batch`` streams start from."""
+        """Return the initial state of ``batch`` streams."""
         return tuple(
-            each.begin(batch)._replace(memory=each.memory.stack.initial_state(batch)) for _, each in self.items()
+            decoder.begin(batch)._replace(memory=decoder.memory.stack.initial_state(batch))
+            for _, decoder in self.items()
         )
 
     def step(self, logits: Mapping[str, Tensor], features: Tensor, state: State) -> tuple[dict[str, Tensor], State]:
-        """Continue a stream. Beside the logits given the frames so far, it returns what `revise_answers` needs."""
-        found, after = {}, []
-        for (name, decoder), before in zip(self.items(), state, strict=True):
-            found[name + EVIDENCE], own = decoder(logits[name], features, before)
-            found[name], _, chain = decoder.chain.filter(found[name + EVIDENCE], own.chain)
-            after.append(own._replace(chain=chain))
+        """Continue a stream. Return the causal logits with the evidence that `revise_answers` needs, and the state."""
+        outputs = {}
+        next_states = []
+        for (name, decoder), previous_state in zip(self.items(), state, strict=True):
+            evidence, decoder_state = decoder(logits[name], features, previous_state)
+            outputs[name + EVIDENCE] = evidence
+            outputs[name], _, chain_state = decoder.chain.filter(evidence, decoder_state.chain)
+            next_states.append(decoder_state._replace(chain=chain_state))
             if self.width or not self.network_sees_time:
-                found[name + SINGLE_FRAMES] = (decoder.plain(features) if self.width else logits[name]).softmax(2)
-        return found, tuple(after)
+                frame_logits = decoder.plain(features) if self.width else logits[name]
+                outputs[name + SINGLE_FRAMES] = frame_logits.softmax(2)
+        return outputs, tuple(next_states)
 
     def revise_answers(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the probabilities [T,K] given the whole recording, and the live ones beside them; see `ModelSpec`."""
-        found = dict(values)
+        revised = dict(values)
         for name, decoder in self.items():
-            if name in found:
-                evidence = found.pop(name + EVIDENCE).to(self.is_fitted.device)
-                found[name + LIVE] = found[name]
-                found[name] = decoder.chain.smooth(evidence[None])[0].softmax(1).cpu()
-        return found
+            if name in revised:
+                evidence = revised.pop(name + EVIDENCE).to(self.is_fitted.device)
+                revised[name + LIVE] = revised[name]
+                revised[name] = decoder.chain.smooth(evidence[None])[0].softmax(1).cpu()
+        return revised
 
     def reset(self) -> None:
-        """Forget the fit, which belongs to the network's earlier weights."""
+        """Discard the fit, which is valid only for the network's earlier weights."""
         self.is_fitted.zero_()
         for _, decoder in self.items():
             decoder.set_blend(Blend())

@@ -18,14 +18,17 @@ State = tuple[Any, ...]
 StackBuilder = Callable[[int, int, int], Any]
 """Returns causal Mamba layers, given their width, their number and the size of their state."""
 
-_WIDTH, _LAYERS, _STATES = 24, 2, 8
+_WIDTH = 24
+_NUM_LAYERS = 2
+_STATE_SIZE = 8
 _LEARNING_RATE = 0.01
 
 FRAMES_PER_STEP = 768
-"""A step takes whole recordings until it has at least so many frames."""
+"""A training batch is filled with whole recordings until it has at least this many frames."""
 
-_LATE_START, _OTHER_ORDER = 0.3, 0.2
-"""The shares of the training sequences that begin in the middle, and that skip or repeat segments."""
+_LATE_START_PROBABILITY = 0.3
+_REORDER_PROBABILITY = 0.2
+"""The probabilities that a training sequence begins in the middle, and that it skips or repeats segments."""
 
 
 class Memory(nn.Module):
@@ -35,7 +38,7 @@ class Memory(nn.Module):
         super().__init__()
         self.build_stack = build_stack
         self.enter = nn.Linear(classes, _WIDTH)
-        self.stack = build_stack(_WIDTH, _LAYERS, _STATES)
+        self.stack = build_stack(_WIDTH, _NUM_LAYERS, _STATE_SIZE)
         self.leave = nn.Linear(_WIDTH, classes)
         self.requires_grad_(False)
 
@@ -48,19 +51,23 @@ class Memory(nn.Module):
         return self.leave(hidden), state
 
     def fit(self, evidence: Sequence[Tensor], labels: Sequence[Tensor], steps: int, seed: int) -> None:
-        """Learn from the evidence [T,K] of recordings that were new to its source, and from their labels [T]."""
-        with torch.random.fork_rng(devices=[]):  # weights from an earlier run may know the patients who judge them
+        """Train from scratch on the held-out evidence [T,K] of some recordings, and their labels [T]."""
+        # Weights from an earlier run may have been trained on the patients who are now used for evaluation.
+        with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(seed)
             self.load_state_dict(Memory(self.leave.out_features, self.build_stack).state_dict())
         device = self.leave.weight.device
         # Splicing takes many tiny copies, for each of which the host would wait for a GPU.
         sequences = _splice_recordings(
-            [values.cpu() for values in evidence], [own.cpu() for own in labels], np.random.default_rng(seed)
+            [values.cpu() for values in evidence],
+            [recording_labels.cpu() for recording_labels in labels],
+            np.random.default_rng(seed),
         )
         optimizer = torch.optim.AdamW(self.requires_grad_().parameters(), _LEARNING_RATE)
         schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
-        known = torch.cat([own[own >= 0] for own in labels])
-        weights = 1 / known.bincount(minlength=self.leave.out_features).clamp(min=1)  # the chain knows what is common
+        known_labels = torch.cat([recording_labels[recording_labels >= 0] for recording_labels in labels])
+        # The classes are balanced, because the chain already models how common each one is.
+        weights = 1 / known_labels.bincount(minlength=self.leave.out_features).clamp(min=1)
         for _ in range(steps):
             batch = [next(sequences)]
             while len(batch) * max(len(classes) for _, classes in batch) < FRAMES_PER_STEP:
@@ -80,24 +87,30 @@ class Memory(nn.Module):
 def _splice_recordings(
     evidence: Sequence[Tensor], labels: Sequence[Tensor], rng: np.random.Generator
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield evidence and labels without end: the order of one recording, with stretched segments from any."""
-    courses, examples = [], defaultdict(list)
-    for values, own in zip(evidence, labels, strict=True):
-        order, lengths = list_segments(own)
-        courses.append(list(zip(order, lengths, strict=True)))
-        known_lengths = list_segments(own[own >= 0])[1]
-        for number, part in zip(order, torch.split(values[own >= 0], known_lengths), strict=True):
-            examples[number].append(part)
+    """Yield endless augmented pairs of evidence and labels.
+
+    Each follows the class order of one recording, filled with randomly stretched segments from any recording.
+    """
+    timelines = []
+    segments_by_class = defaultdict(list)
+    for recording_evidence, recording_labels in zip(evidence, labels, strict=True):
+        order, lengths = list_segments(recording_labels)
+        timelines.append(list(zip(order, lengths, strict=True)))
+        is_known = recording_labels >= 0
+        known_lengths = list_segments(recording_labels[is_known])[1]
+        for label, segment in zip(order, torch.split(recording_evidence[is_known], known_lengths), strict=True):
+            segments_by_class[label].append(segment)
     while True:
-        course = courses[rng.integers(len(courses))]
-        if rng.random() < _OTHER_ORDER:
-            leaves, resumes = rng.integers(len(course), size=2)
-            course = course[: leaves + 1] + course[resumes:]
-        parts, targets = [], []
-        for number, length in course:
-            example = examples[number][rng.integers(len(examples[number]))]
-            stretched = max(1, round(length * 2 ** rng.uniform(-0.7, 0.7)))
-            parts.append(example[torch.linspace(0, len(example) - 1, stretched).round().long()])
-            targets += [number] * stretched
-        start = int(rng.integers(len(targets))) if rng.random() < _LATE_START else 0
-        yield torch.cat(parts)[start:], labels[0].new_tensor(targets[start:])
+        timeline = timelines[rng.integers(len(timelines))]
+        if rng.random() < _REORDER_PROBABILITY:
+            jump_from, jump_to = rng.integers(len(timeline), size=2)
+            timeline = timeline[: jump_from + 1] + timeline[jump_to:]
+        segments = []
+        targets = []
+        for label, length in timeline:
+            example = segments_by_class[label][rng.integers(len(segments_by_class[label]))]
+            new_length = max(1, round(length * 2 ** rng.uniform(-0.7, 0.7)))
+            segments.append(example[torch.linspace(0, len(example) - 1, new_length).round().long()])
+            targets += [label] * new_length
+        start = int(rng.integers(len(targets))) if rng.random() < _LATE_START_PROBABILITY else 0
+        yield torch.cat(segments)[start:], labels[0].new_tensor(targets[start:])

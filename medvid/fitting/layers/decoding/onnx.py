@@ -12,7 +12,8 @@ if TYPE_CHECKING:
     from typing import Any as Three
     from typing import Any as Two
 else:  # float tensors by rank, which onnxruntime needs to know in a loop
-    Two, Three = onnxscript.FLOAT[None, None], onnxscript.FLOAT[None, None, None]
+    Two = onnxscript.FLOAT[None, None]
+    Three = onnxscript.FLOAT[None, None, None]
 
 
 @onnxscript.script(default_opset=op)

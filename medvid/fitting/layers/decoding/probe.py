@@ -1,6 +1,6 @@
 """Score single frames by linear discriminant analysis of a frozen encoder's features.
 
-scikit-learn's version takes no weights, without which the longest recording would decide what each class looks like.
+scikit-learn's version takes no sample weights, without which the longest recording would dominate each class.
 """
 
 from collections.abc import Sequence
@@ -10,16 +10,16 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 _SHRINKAGE = 1.5
-"""What is added to the variance of each standardised feature. Frames are many, but they come from few patients."""
+"""Added to the variance of each standardised feature. There are many frames, but they come from few patients."""
 
-_OWN_LOOK = 2 / 3
-"""The share of a recording's mean that is put down to the patient and the camera, and not to the classes so far."""
+_RUNNING_MEAN_FRACTION = 2 / 3
+"""The fraction of a recording's running mean that is attributed to the patient and camera, and not to the classes."""
 
 
-def subtract_own_look(features: Tensor, total: Tensor | float = 0.0, count: Tensor | float = 0.0) -> Tensor:
+def subtract_running_mean(features: Tensor, total: Tensor | float = 0.0, count: Tensor | float = 0.0) -> Tensor:
     """Return features [...,T,D] relative to their mean so far; ``total`` and ``count`` are those of earlier frames."""
     counts = count + torch.ones_like(features[..., :1]).cumsum(-2)
-    return features - _OWN_LOOK * (total + features.cumsum(-2)) / counts
+    return features - _RUNNING_MEAN_FRACTION * (total + features.cumsum(-2)) / counts
 
 
 class FrameProbe(nn.Module):
@@ -38,7 +38,7 @@ class FrameProbe(nn.Module):
         return F.linear(features, self.weight, self.bias)
 
     def scale(self, factor: float) -> None:
-        """Multiply all logits from now on."""
+        """Multiply all logits by a factor, in place."""
         self.weight *= factor
         self.bias *= factor
 
@@ -46,16 +46,18 @@ class FrameProbe(nn.Module):
         """Fit the features [T,D] of some recordings to their labels [T], which are -1 where unknown."""
         classes, width = self.weight.shape
         device = features[0].device if features[0].is_cuda else torch.device("cpu")
-        x = torch.cat([values[own >= 0] for values, own in zip(features, labels, strict=True)]).to(device)
+        x = torch.cat([values[frame_labels >= 0] for values, frame_labels in zip(features, labels, strict=True)]).to(
+            device
+        )
         y, weights = (tensor.to(device) for tensor in weigh_frames(labels))
         centre = weights @ x
         x -= centre  # in place, since the frames may take much of a GPU's memory
         spread = (weights @ x.square()).sqrt()
         spread = spread.clamp(min=0.1 * float(spread.mean()) + 1e-6)  # what is constant here may vary in new patients
         x /= spread
-        members = F.one_hot(y, classes).T * weights
-        is_seen = members.sum(1) > 0
-        means = F.normalize(members, p=1) @ x
+        class_weights = F.one_hot(y, classes).T * weights
+        is_seen = class_weights.sum(1) > 0
+        means = F.normalize(class_weights, p=1) @ x
         residuals = x.sub_(means[y]).mul_(weights[:, None].sqrt())
         covariance = (residuals.T @ residuals).cpu() + _SHRINKAGE * torch.eye(width)
         directions = torch.linalg.solve(covariance, means.T.cpu()).T.to(device)  # quicker than loading a GPU's solver
@@ -69,10 +71,11 @@ class FrameProbe(nn.Module):
 def weigh_frames(labels: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
     """Return the known labels of some recordings [N] and their weights [N], which sum to 1, on the CPU.
 
-    All classes count alike. Within a class, a recording counts by the root of its frames, since these are much alike.
+    All classes have the same total weight. Within a class, a recording's weight grows with the square root of its
+    number of frames, since these are highly correlated.
     """
-    known = [own[own >= 0].cpu() for own in labels]
-    classes = torch.cat(known)
-    weights = torch.cat([own.bincount()[own].rsqrt() for own in known])
+    known_labels = [frame_labels[frame_labels >= 0].cpu() for frame_labels in labels]
+    classes = torch.cat(known_labels)
+    weights = torch.cat([frame_labels.bincount()[frame_labels].rsqrt() for frame_labels in known_labels])
     weights /= classes.bincount(weights)[classes]
     return classes, weights / weights.sum()

@@ -1,5 +1,7 @@
-"""Anomalies without labels of frames: the distance of looks and motion from the nearest ones in a memory.
+"""Anomaly detection without frame labels: the distance of appearance and motion to a memory bank of normal examples.
 
-Looks are compared patch by patch (Roth et al., PatchCore, CVPR 2022), and motion by a few velocities (Reiss and Hoshen,
-AI-VAD, 2022). anomalib has both, but needs Lightning, and its AI-VAD needs a detector of persons.
+Appearance is compared patch by patch (Roth et al., PatchCore, CVPR 2022), and motion by a few velocities (Reiss and
+Hoshen, AI-VAD, 2022). anomalib has both, but needs Lightning, and its AI-VAD needs a person detector.
+
+Time is measured in "ticks": one tick is the typical interval between the analysed frames of the training videos.
 """

@@ -1,4 +1,4 @@
-"""What is compared with the memory: the looks and the optical flow of each patch of a frame."""
+"""The features that are compared with the memory bank: the appearance and optical flow of each patch of a frame."""
 
 import math
 from typing import Any
@@ -12,15 +12,15 @@ from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError
 
 CUES = ":cues"
-"""After the name of the output: what a score sums up [B,T,7]. These are the distances of the looks and of the motion
-from the memory, and then the five numbers that describe the motion."""
+"""Suffix of the output's name, for the seven cues from which a score is computed, [B,T,7]. These are the distances of
+appearance and of motion to the memory bank, and then five numbers that describe the motion."""
 
 GRID = 8
-"""A frame has so many rows, and columns, of patches."""
+"""The number of rows, and of columns, of patches in a frame."""
 
 _GREY_SIDE = 8 * GRID + 3  # smoothing and gradients use up three pixels
-_LEAST_TEXTURE = 0.003
-"""A patch whose squared gradient is below this, in normalised frames, is taken to move less than it seems to."""
+_FLOW_REGULARISATION = 0.003
+"""Added to the squared gradients of normalised frames, which damps the flow of patches with less texture than this."""
 
 
 class MemoryBank(nn.Module):
@@ -45,11 +45,11 @@ class MemoryBank(nn.Module):
 
 
 class PatchCues(nn.Module):
-    """Measures how unusual each of a frame's P patches looks, and how it moves.
+    """Measures how unusual the appearance of each of a frame's P patches is, and how the patch moves.
 
     Attributes:
-        tick_s: the usual seconds between analysed frames in training. It is None in a memory that is not filled yet,
-            or that release 0.6.0 has filled. Such a one counts frames, and not time.
+        tick_s: the length of a tick in seconds. It is None if the memory bank is not filled yet, or was filled by
+            release 0.6.0; time is then counted in frames.
     """
 
     tick_s: Tensor | None
@@ -57,7 +57,8 @@ class PatchCues(nn.Module):
     def __init__(self, encoder: Any) -> None:
         super().__init__()
         self.encoder = encoder
-        self.level, self.width = 0, 0
+        self.level = 0
+        self.width = 0
         if self.encoder.width:
             if not hasattr(self.encoder.net, "forward_intermediates"):
                 raise ConfigError(f"model.encoder={encoder.name} gives no patches. Choose another, such as resnet18.")
@@ -68,7 +69,7 @@ class PatchCues(nn.Module):
         self.register_buffer("tick_s", None)
 
     def encode(self, video: Tensor) -> Tensor:
-        """Return what the cache keeps of frames [B,T,C,H,W]: a small grey picture, then the features of the patches."""
+        """Encode frames [B,T,C,H,W] for the feature cache: a small grey image, then the features of the patches."""
         grey = resize_frames(video.mean(2), _GREY_SIDE).flatten(2)
         if not self.width:
             return grey
@@ -83,15 +84,16 @@ class PatchCues(nn.Module):
         return torch.cat([grey, torch.unflatten(patches.flatten(1), 0, video.shape[:2])], 2)
 
     def read(self, batch: Batch) -> tuple[Tensor, Tensor]:
-        """Return the grey pictures [B,T,H,W] and the features [B,T,P,D], from the cache if the batch holds them."""
+        """Return the grey images [B,T,H,W] and the features [B,T,P,D], from the cache if the batch holds them."""
         encoded = (batch["features"] if "features" in batch else self.encode(batch["video"])).float()
-        grey, patches = encoded[..., : _GREY_SIDE**2], encoded[..., _GREY_SIDE**2 :]
+        grey = encoded[..., : _GREY_SIDE**2]
+        patches = encoded[..., _GREY_SIDE**2 :]
         return torch.unflatten(grey, 2, (_GREY_SIDE, _GREY_SIDE)), torch.unflatten(patches, 2, (GRID**2, self.width))
 
     def forward(self, batch: Batch, before: tuple[Tensor, Tensor] | None = None) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the distances of the looks [B,T,P], the flow [B,T,2P], and the ticks that it has taken [B,T,1].
+        """Return the appearance distances [B,T,P], the flow [B,T,2P], and the ticks since the previous frame [B,T,1].
 
-        ``before`` comes from `remember`.
+        In a stream, ``before`` is the result of `remember` for the previous batch.
         """
         grey, patches = self.read(batch)
         flow = estimate_flow(grey, before[0] if before else None)
@@ -101,10 +103,11 @@ class PatchCues(nn.Module):
             previous_s = torch.cat([before[1] if before else times_s[:, :1], times_s], 1)[:, :-1]
             gaps_s = (times_s - previous_s).to(flow)[..., None]
             ticks = torch.where(gaps_s > 0, gaps_s / self.tick_s, ticks)  # an unknown gap counts as the usual one
-        return self.bank(patches) if self.bank else torch.zeros_like(flow[..., : GRID**2]), flow, ticks
+        distances = self.bank(patches) if self.bank else torch.zeros_like(flow[..., : GRID**2])
+        return distances, flow, ticks
 
     def remember(self, batch: Batch) -> tuple[Tensor, Tensor]:
-        """Return the last grey picture [B,1,H,W] and its time [B,1]."""
+        """Return the last grey image [B,1,H,W] and its time [B,1]."""
         grey = self.read(batch)[0][:, -1:] if "features" in batch else batch["video"][:, -1:].mean(2)
         return resize_frames(grey, _GREY_SIDE), _read_times(batch)[:, -1:]
 
@@ -114,9 +117,9 @@ def _read_times(batch: Batch) -> Tensor:
 
 
 def estimate_flow(grey: Tensor, before: Tensor | None = None) -> Tensor:
-    """Return how far each patch of pictures [B,T,H,W] has moved (Lucas and Kanade, 1981), as [B,T,2P]: all x, all y.
+    """Return the optical flow of each patch of images [B,T,H,W] (Lucas and Kanade, 1981), as [B,T,2P]: all x, all y.
 
-    Each shift is weighted by the share of the patch's change that it explains, so that flicker is no motion.
+    Each shift is weighted by the fraction of the patch's change that it explains, so that flicker is not motion.
     OpenCV's flow could neither run on a GPU nor be exported with the model.
     """
     previous = torch.cat([grey[:, :1] if before is None else before, grey], 1)[:, :-1]
@@ -125,7 +128,14 @@ def estimate_flow(grey: Tensor, before: Tensor | None = None) -> Tensor:
     dx = (mean[:, 1:-1, 2:] - mean[:, 1:-1, :-2]) / 2
     dy = (mean[:, 2:, 1:-1] - mean[:, :-2, 1:-1]) / 2
     dt = change[:, 1:-1, 1:-1]
-    products = [dx * dx + _LEAST_TEXTURE, dx * dy, dy * dy + _LEAST_TEXTURE, dx * dt, dy * dt, dt * dt + 1e-6]
+    products = [
+        dx * dx + _FLOW_REGULARISATION,
+        dx * dy,
+        dy * dy + _FLOW_REGULARISATION,
+        dx * dt,
+        dy * dt,
+        dt * dt + 1e-6,
+    ]
     xx, xy, yy, xt, yt, tt = F.avg_pool2d(torch.stack(products, 1), _GREY_SIDE // GRID).unbind(1)
     flow = torch.stack([xy * yt - yy * xt, xy * xt - xx * yt], 1) / (xx * yy - xy * xy)[:, None]
     explained = -(flow[:, 0] * xt + flow[:, 1] * yt) / tt

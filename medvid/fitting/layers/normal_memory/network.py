@@ -1,4 +1,4 @@
-"""The network that scores frames by their distance from the memory."""
+"""The network that scores frames by their distance to the memory bank of normal examples."""
 
 from typing import Any, NamedTuple
 
@@ -16,23 +16,23 @@ from medvid_core.specs import OutputSpec
 
 _CUE_COUNT = 7
 
-_HISTORY = 24
-"""The recent direction of motion is the mean over so many ticks, or over as many as the recording has had."""
+_HISTORY_TICKS = 24
+"""The heading is the mean direction of motion over this many ticks, or over fewer at the start of a recording."""
 
 _SPEED_FRAMES = 4
 """A speed is the mean over the last tick, if that has no more frames than this."""
 
-_KEPT = _HISTORY + _SPEED_FRAMES
+_STATE_FRAMES = _HISTORY_TICKS + _SPEED_FRAMES
 
-_SUMMARY = [0, 1, 2, 3, 3 + _HISTORY]
-"""The speeds in `describe_motion`, and the agreement with the longest heading."""
+_SUMMARY_INDICES = [0, 1, 2, 3, 3 + _HISTORY_TICKS]
+"""Indices into the result of `describe_motion`: the four speeds, and the agreement with the longest heading."""
 
-_RADIUS = 5
-"""Scores are smoothed over so many frames to either side. A stream gives the same scores, that much later."""
+_SMOOTHING_RADIUS = 5
+"""Scores are smoothed over this many frames to either side. A stream gives the same scores with this much delay."""
 
 
 class MemoryState(NamedTuple):
-    """What `PatchCues` remembers of a stream; and the flow, ticks and cues of its last frames, and which exist."""
+    """The state of a stream: `PatchCues.remember`, and the flow, ticks, cues and padding mask of the last frames."""
 
     before: tuple[Tensor, Tensor] | None
     flow: Tensor
@@ -42,14 +42,15 @@ class MemoryState(NamedTuple):
 
 
 class NormalMemory(FittedLayer):
-    """Scores each frame by how unusual its looks or its motion are; see `CUES`.
+    """Scores each frame by how unusual its appearance or its motion is; see `CUES`.
 
     Args:
         encoder: a frozen module with a timm network ``net``, its ``name``, and a ``width``, which is 0 for no network.
         outputs: one anomaly score.
     """
 
-    scores_error = remembers_patients = True
+    scores_error = True
+    remembers_patients = True
     counts_time = False
     usual: Tensor
     is_fitted: Tensor
@@ -66,10 +67,10 @@ class NormalMemory(FittedLayer):
         self.register_buffer("is_fitted", torch.zeros(()))
 
     def set_tick(self, tick_s: Tensor | None) -> None:
-        """Set `PatchCues.tick_s`. This empties the memory of motion, whose speeds are counted in that unit."""
+        """Set `PatchCues.tick_s`. This clears the memory bank of motion, whose speeds are measured per tick."""
         self.frames.tick_s = None if tick_s is None else tick_s.to(self.usual, copy=True)
         self.counts_time = tick_s is not None
-        headings = _HISTORY if self.counts_time else 1
+        headings = _HISTORY_TICKS if self.counts_time else 1
         self.motions.entries = self.usual.new_zeros(len(self.motions.entries), 4 + headings)
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
@@ -83,66 +84,69 @@ class NormalMemory(FittedLayer):
 
     def describe_frames(self, batch: Batch) -> Tensor:
         """Return the smoothed `CUES` [B,T,7]."""
-        looks, flow, ticks = self.frames(batch)
-        cues = self._measure_cues(looks, flow, ticks, batch["frame_real"], slice(None))
+        appearance, flow, ticks = self.frames(batch)
+        cues = self._measure_cues(appearance, flow, ticks, batch["frame_real"], slice(None))
         return _smooth(cues, batch["frame_real"])
 
-    def _measure_cues(self, looks: Tensor, flow: Tensor, ticks: Tensor, real: Tensor, new: slice) -> Tensor:
+    def _measure_cues(self, appearance: Tensor, flow: Tensor, ticks: Tensor, real: Tensor, new_frames: slice) -> Tensor:
         """Return the `CUES` of the new frames. The first frame of a video has no motion that could be unusual.
 
-        Early in a recording, the heading rests on few ticks. It is compared with normal headings of just as few.
+        Early in a recording, the heading is a mean over few ticks. It is compared with normal headings of that length.
         """
         has_previous = F.pad(real.to(flow), (1, 0))[:, :-1]
         if not self.counts_time:
-            motion = describe_motion(flow, ticks * real[..., None])[:, new]
-            distance = self.motions(motion[..., _SUMMARY])
+            motion = describe_motion(flow, ticks * real[..., None])[:, new_frames]
+            distance = self.motions(motion[..., _SUMMARY_INDICES])
         else:
             ticks = ticks * (real * has_previous)[..., None]
-            motion = describe_motion(flow, ticks)[:, new]
-            age = _stack_recent(ticks)[:, new].sum(2).clamp(max=_HISTORY)
-            of_headings = (1 - (age - torch.arange(1, _HISTORY + 1).to(age)).abs()).relu()
-            distance = self.motions(motion, F.pad(of_headings, (4, 0), value=1))
-        distances = [looks.topk(GRID).values.mean(2), distance * has_previous[:, new]]
-        return torch.cat([torch.stack(distances, 2), motion[..., _SUMMARY]], 2)
+            motion = describe_motion(flow, ticks)[:, new_frames]
+            age = _stack_recent(ticks)[:, new_frames].sum(2).clamp(max=_HISTORY_TICKS)
+            heading_weights = (1 - (age - torch.arange(1, _HISTORY_TICKS + 1).to(age)).abs()).relu()
+            distance = self.motions(motion, F.pad(heading_weights, (4, 0), value=1))
+        distances = [appearance.topk(GRID).values.mean(2), distance * has_previous[:, new_frames]]
+        return torch.cat([torch.stack(distances, 2), motion[..., _SUMMARY_INDICES]], 2)
 
     def score(self, cues: Tensor) -> Tensor:
-        """Return the scores [...] of cues [...,7]. The higher part counts, so that a familiar room excuses no fall."""
-        of_looks, of_motion = self._score_parts(cues)
-        return torch.maximum(of_looks, of_motion) if self.counts_time else of_looks + of_motion
+        """Return the scores [...] of cues [...,7]: the larger of appearance and motion, so neither hides the other."""
+        appearance_score, motion_score = self._score_parts(cues)
+        return torch.maximum(appearance_score, motion_score) if self.counts_time else appearance_score + motion_score
 
     def _score_parts(self, cues: Tensor) -> tuple[Tensor, Tensor]:
         weighted = self.gains * (cues.to(self.usual) - self.usual)
-        return weighted[..., 0], weighted[..., 1:].sum(-1)
+        return weighted[..., 0], weighted[..., 1:].sum(-1)  # appearance, motion
 
     def initial_state(self, batch: int) -> MemoryState:
-        """Return what ``batch`` streams start from."""
-        flow, ticks, cues = (self.usual.new_zeros(batch, _KEPT, width) for width in (2 * GRID**2, 1, _CUE_COUNT))
-        return MemoryState(None, flow, ticks, cues, self.usual.new_zeros(batch, _KEPT))
+        """Return the initial state of ``batch`` streams."""
+        flow, ticks, cues = (
+            self.usual.new_zeros(batch, _STATE_FRAMES, width) for width in (2 * GRID**2, 1, _CUE_COUNT)
+        )
+        return MemoryState(None, flow, ticks, cues, self.usual.new_zeros(batch, _STATE_FRAMES))
 
     def step(self, frames: Batch, state: MemoryState) -> tuple[dict[str, Tensor], MemoryState]:
         """Continue a stream by one or more frames."""
-        new = slice(_KEPT, None)
-        looks, flow, ticks = self.frames(frames, state.before)
+        new_frames = slice(_STATE_FRAMES, None)
+        appearance, flow, ticks = self.frames(frames, state.before)
         real = F.pad(state.real, (0, flow.shape[1]), value=1)
         flow = torch.cat([state.flow, flow], 1)
         ticks = torch.cat([state.ticks, ticks], 1)
-        cues = self._measure_cues(looks, flow, ticks, real, new)
-        found = {self.output + CUES: cues}
+        cues = self._measure_cues(appearance, flow, ticks, real, new_frames)
+        outputs = {self.output + CUES: cues}
         if "affine" in frames:
-            found[self.output + PLACE] = self._locate(frames, looks, flow[:, new], cues)
+            outputs[self.output + PLACE] = self._locate(frames, appearance, flow[:, new_frames], cues)
         cues = torch.cat([state.cues, cues], 1)
-        found[self.output] = self.score(_smooth(cues, real, ahead=0))[:, new]
-        return found, MemoryState(
-            self.frames.remember(frames), *(each[:, -_KEPT:] for each in (flow, ticks, cues, real))
+        outputs[self.output] = self.score(_smooth(cues, real, ahead=0))[:, new_frames]
+        return outputs, MemoryState(
+            self.frames.remember(frames), *(tensor[:, -_STATE_FRAMES:] for tensor in (flow, ticks, cues, real))
         )
 
-    def _locate(self, frames: Batch, looks: Tensor, flow: Tensor, cues: Tensor) -> Tensor:
-        """Return the `PLACE` of the patch that looks strangest or, if motion scores higher, that moves fastest."""
-        of_looks, of_motion = self._score_parts(cues)
+    def _locate(self, frames: Batch, appearance: Tensor, flow: Tensor, cues: Tensor) -> Tensor:
+        """Return the position (`PLACE`) of the most unusual patch or, if motion scores higher, of the fastest one."""
+        appearance_score, motion_score = self._score_parts(cues)
         speeds = torch.unflatten(flow, 2, (2, -1)).square().sum(2)
-        patch = torch.where(of_looks > of_motion, looks.argmax(2), speeds.argmax(2)).cpu()
+        patch = torch.where(appearance_score > motion_score, appearance.argmax(2), speeds.argmax(2)).cpu()
         height, width = frames["video"].shape[-2:]
-        x, y = (patch % GRID + 0.5) * width / GRID, (patch // GRID + 0.5) * height / GRID
+        x = (patch % GRID + 0.5) * width / GRID
+        y = (patch // GRID + 0.5) * height / GRID
         to_recording = frames["affine"].cpu().inverse().float()
         return torch.stack([x - 0.5, y - 0.5, torch.ones_like(x)], 2).matmul(to_recording.mT)[..., :2]
 
@@ -155,37 +159,40 @@ class NormalMemory(FittedLayer):
 
 
 def describe_motion(flow: Tensor, ticks: Tensor) -> Tensor:
-    """Return the motion [B,T,28] in pixels a tick, given the flow [B,T,2P] and its ticks [B,T,1], or 0 if it has none.
+    """Return motion features [B,T,28] in pixels per tick, from the flow [B,T,2P] and its ticks [B,T,1] (0: no flow).
 
     The highest speeds to the right, down, left and up come first. The rest say how well the motion agrees with its
     heading, which is its mean over the last 1 to 24 ticks.
     """
     velocities = _average_recent(flow / ticks.clamp(min=1e-3), ticks, longest=1, frames=_SPEED_FRAMES)
     velocities = torch.unflatten(velocities[:, :, 0], 2, (2, -1))
-    forwards, backwards = velocities.topk(3).values.mean(3), (-velocities).topk(3).values.mean(3)
+    forwards = velocities.topk(3).values.mean(3)
+    backwards = (-velocities).topk(3).values.mean(3)
     velocity = forwards - backwards
-    agreement = (velocity[:, :, None] * _average_recent(velocity, ticks, longest=_HISTORY, frames=_HISTORY)).sum(3)
+    agreement = (
+        velocity[:, :, None] * _average_recent(velocity, ticks, longest=_HISTORY_TICKS, frames=_HISTORY_TICKS)
+    ).sum(3)
     return torch.cat([forwards, backwards, agreement / (agreement.abs() + 1e-4).sqrt()], 2)
 
 
-def _stack_recent(values: Tensor, frames: int = _HISTORY) -> Tensor:
+def _stack_recent(values: Tensor, frames: int = _HISTORY_TICKS) -> Tensor:
     """For values [B,T,D], return those of each frame and of the frames before it, or zeros: [B,T,frames,D]."""
     padded = F.pad(values, (0, 0, frames, 0))
     return torch.stack([padded.narrow(1, frames - back, values.shape[1]) for back in range(frames)], 2)
 
 
 def _average_recent(values: Tensor, ticks: Tensor, longest: int, frames: int) -> Tensor:
-    """Return the means [B,T,longest,D] of values [B,T,D] over the last 1 to ``longest`` ticks, in so many frames."""
+    """Return the means [B,T,longest,D] of values [B,T,D] over the last 1 to ``longest`` ticks, within ``frames``."""
     durations = _stack_recent(ticks, frames).mT  # [B,T,1,frames]
     spans = torch.arange(1, longest + 1).to(ticks)[:, None]
     weights = torch.minimum(spans - (durations.cumsum(3) - durations), durations).relu()
     return weights @ _stack_recent(values, frames) / weights.sum(3, keepdim=True).clamp(min=1e-6)
 
 
-def _smooth(cues: Tensor, real: Tensor, ahead: int = _RADIUS) -> Tensor:
+def _smooth(cues: Tensor, real: Tensor, ahead: int = _SMOOTHING_RADIUS) -> Tensor:
     """Return the weighted moving mean of cues [B,T,D] over the frames that are ``real`` [B,T]."""
-    bell = (-2 * torch.linspace(-1, 1, 2 * _RADIUS + 1, device=real.device).square()).exp()
-    counted = F.pad(cues, (0, 1), value=1) * real[..., None]
-    padded = F.pad(counted, (0, 0, 2 * _RADIUS - ahead, ahead))
+    bell = (-2 * torch.linspace(-1, 1, 2 * _SMOOTHING_RADIUS + 1, device=real.device).square()).exp()
+    masked_cues = F.pad(cues, (0, 1), value=1) * real[..., None]
+    padded = F.pad(masked_cues, (0, 0, 2 * _SMOOTHING_RADIUS - ahead, ahead))
     sums = F.conv2d(padded[:, None], bell.view(1, 1, -1, 1))[:, 0]
     return sums[..., :-1] / sums[..., -1:].clamp(min=1e-6)

@@ -1,12 +1,15 @@
-"""The temporal stage, which corrects the masks of single frames with those of their neighbours.
+"""The temporal stage: temporal refinement of per-frame masks with the masks of neighbouring frames.
 
-- ``cues`` reduces pictures and masks to what the stage looks at.
+- ``cues`` reduces images and masks to the stage's low-resolution input features.
 - ``stage`` is the network, for clips, whole videos and streams.
-- ``views`` bends frames for the stages of release 0.5.0.
+- ``views`` warps frames for the stages of release 0.5.0.
 """
 
-CLIP_FRAMES, LEAST_FRAMES = 16, 4
-"""The length of the clips that the stage learns from, and the length of the shortest video that is of use."""
+CLIP_FRAMES = 16
+"""The length of the stage's training clips."""
+
+LEAST_FRAMES = 4
+"""Shorter videos are not used to train the stage."""
 
 JUDGING_SHARE = 0.5
-"""For each clip that the stage learns from, so many more are segmented to judge it."""
+"""The number of clips that are segmented to validate the stage, per training clip."""

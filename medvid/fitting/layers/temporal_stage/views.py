@@ -1,6 +1,6 @@
-"""Show the network even and odd frames in two views, which are bent in opposite directions.
+"""Test-time augmentation that warps even and odd frames in opposite directions, giving two "views".
 
-Only the stages of release 0.5.0 do this: they have learnt to cancel the errors that the network makes in each view.
+Only the stages of release 0.5.0 use this: they were trained to cancel the errors that the network makes in each view.
 """
 
 from typing import NamedTuple
@@ -12,12 +12,13 @@ from torch import Tensor
 VIEW = "view"
 """The key under which a batch may give `Views.signs`, [B,T]."""
 
-_SHIFT, _TURN = 0.07, 0.25
-"""How far the centre of a frame moves, as a share of half its side, and by how many radians it turns."""
+_SHIFT = 0.07
+_ROTATION = 0.25
+"""The shift of a frame's centre, as a fraction of half its side, and its rotation in radians."""
 
 
 class Views(NamedTuple):
-    """How N frames are bent. Their border stays in its place, so nothing leaves the picture.
+    """The warps of N frames. The border of a frame stays fixed, so nothing leaves the image.
 
     Attributes:
         signs: 1 and -1 for the two views, and 0 for a frame as it is, [N]. None leaves all frames as they are.
@@ -45,13 +46,14 @@ def _warp(maps: Tensor, signs: Tensor, mode: str) -> Tensor:
     signs = signs.to(device, torch.float32).view(-1, 1, 1)
     rows, columns = ((torch.arange(side, device=device) + 0.5) * 2 / side - 1 for side in maps.shape[2:])
     shift = _SHIFT / 2 * signs
-    x, y = _shift_inside(columns, shift), _shift_inside(rows[:, None], -shift)
-    angle = _TURN * signs * (1 - x * x - y * y).clamp(min=0)
+    x = _shift_inside(columns, shift)
+    y = _shift_inside(rows[:, None], -shift)
+    angle = _ROTATION * signs * (1 - x * x - y * y).clamp(min=0)
     x, y = x * angle.cos() - y * angle.sin(), x * angle.sin() + y * angle.cos()
     grid = torch.stack([_shift_inside(x, shift), _shift_inside(y, -shift)], -1)
     return F.grid_sample(maps.to(grid), grid, mode, padding_mode="border", align_corners=False).to(maps)
 
 
-def _shift_inside(places: Tensor, shift: Tensor) -> Tensor:
-    """Move the places between -1 and 1, but not these two ends. The opposite shift moves them back."""
-    return (places + shift) / (1 + shift * places)
+def _shift_inside(coordinates: Tensor, shift: Tensor) -> Tensor:
+    """Shift coordinates between -1 and 1, keeping these two ends fixed. The opposite shift is the inverse."""
+    return (coordinates + shift) / (1 + shift * coordinates)

@@ -11,7 +11,7 @@ import pytest
 
 from medvid import create_metric
 from medvid.evaluation.analysis.breakdown import ALL, break_down
-from medvid.evaluation.subgroups import MOST_PARTS, UNKNOWN, values_by
+from medvid.evaluation.subgroups import MAX_SUBGROUPS, UNKNOWN, values_by
 from medvid.reports.breakdown import in_lines, plot_breakdown, tabulate_breakdown, write_breakdowns
 from medvid.reports.render.figures import render_figures
 from medvid.statistics.intervals import cut, mean_interval
@@ -119,14 +119,14 @@ def test_columns_are_metadata_and_what_a_case_says_itself():
 
 
 def test_a_column_of_numbers_is_no_division():
-    cases = [case(number, metadata={"weight": str(number)}) for number in range(MOST_PARTS + 1)]
+    cases = [case(number, metadata={"weight": str(number)}) for number in range(MAX_SUBGROUPS + 1)]
     with pytest.raises(ConfigError) as error:
         values_by("weight", cases, {})
     assert str(error.value) == (
         "--by weight: the 41 cases have 41 different values; a division has 40 at most. "
         "Add a column with a few bands to the manifest, and name that."
     )
-    assert len(set(values_by("weight", cases[1:], {}))) == MOST_PARTS
+    assert len(set(values_by("weight", cases[1:], {}))) == MAX_SUBGROUPS
 
 
 # --- tables -------------------------------------------------------------------------------------------------------

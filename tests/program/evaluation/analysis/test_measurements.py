@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from medvid.evaluation.analysis.measurements import measure, measurements_of
+from medvid.evaluation.analysis.measurements import analyse_measurement, measurements_of
 from medvid.reports.measurements import measurement_tables, measurement_warnings
 from medvid_core import OutputSpec
 
@@ -31,7 +31,9 @@ def test_the_interval_counts_patients_and_holds_the_truth():
     for seed in range(400):
         random = np.random.default_rng(seed)
         true = random.normal(50, 12, 20)[patients]
-        found = measure("ef", true, true + random.normal(0, 6, 20)[patients] + random.normal(0, 1, 100), patients)
+        found = analyse_measurement(
+            "ef", true, true + random.normal(0, 6, 20)[patients] + random.normal(0, 1, 100), patients
+        )
         covered += found.low < 1 < found.high
         alarms += bool(found.distortion)
     assert 0.92 <= covered / 400 <= 0.98
@@ -39,7 +41,7 @@ def test_the_interval_counts_patients_and_holds_the_truth():
 
 
 def test_few_patients_or_constant_truth_give_no_verdict():
-    few = measure("ef", np.array([20.0, 40, 60]), np.array([39.0, 40, 41]), np.arange(3))
+    few = analyse_measurement("ef", np.array([20.0, 40, 60]), np.array([39.0, 40, 41]), np.arange(3))
     assert (few.slope, math.isnan(few.low), few.distortion, few.ranges) == (pytest.approx(0.05), True, "", ())
     assert measurements_of([{"case_id": n, "true/ef": 50.0, "predicted/ef": n} for n in range(9)], [EF]) == []
     assert measurements_of([], [EF]) == []

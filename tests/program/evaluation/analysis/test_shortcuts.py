@@ -9,7 +9,7 @@ from PIL import Image
 
 from medvid.evaluation.analysis.shortcuts import columns
 from medvid.evaluation.analysis.shortcuts.baselines import rivals
-from medvid.evaluation.analysis.shortcuts.find import answers_from, find_shortcuts, shortcut_warnings
+from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, predict_from_column, shortcut_warnings
 from medvid.evaluation.metric_choice import build_metrics
 from medvid_core import Case, OutputSpec, Source
 from medvid_core.inference.answers import with_truth
@@ -72,7 +72,7 @@ def test_grades_numbers_and_labels(task, classes, target, name):
     cases = [case(n, target(n), vendor="xy"[n % 2]) for n in range(30)]
     (shortcut,) = find_shortcuts(cases, [output])
     assert (shortcut.column, shortcut.target) == ("vendor", name)
-    even, odd = answers_from(shortcut, cases, [with_truth(each, [output], {}) for each in cases[2:4]], [output])
+    even, odd = predict_from_column(shortcut, cases, [with_truth(each, [output], {}) for each in cases[2:4]], [output])
     assert even.predicted["label"].shape == (len(classes) - (task == "ordinal"),)
     assert odd.predicted["label"][-1] > even.predicted["label"][-1] + 0.8
 

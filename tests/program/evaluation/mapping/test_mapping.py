@@ -102,7 +102,7 @@ def test_what_one_side_lacks_is_background(drawn):
     assert found.outputs == (masks("background lv la"),)
     assert converted(found, [[0.1, 0.2, 0.3, 0.4]]) == [[0.4, 0.2, 0.4]]
     assert pixels(found.cases[0]) == [0, 1, 2, 0, 0, 255]
-    assert pixels(found.for_prompts(found.cases[0])) == [0, 1, 3, 0, 0, 255]
+    assert pixels(found.restore_model_classes(found.cases[0])) == [0, 1, 3, 0, 0, 255]
     assert found.record()["outputs"]["mask"]["not_scored"] == {"model": ["myo"], "data": ["ra", "rv"]}
 
 
