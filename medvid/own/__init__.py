@@ -1,13 +1,14 @@
-"""Networks, losses, metrics, optimisers, transforms and callbacks that a program brings as Python objects.
+"""Custom components: networks, losses, metrics, optimisers, transforms and callbacks passed as Python objects.
 
-``specs.py`` gives each object a name that begins with ``own-``, and a spec that the registry finds under it. From there
-on, it is a component like any other. Files hold only that name, so whoever loads them must bring the object again.
+``specs.py`` registers each object for the duration of a call, under a name that begins with ``own-``. The registry then
+treats it like any plugin's component. Stored files hold only that name, so the user must pass the object again to load
+them.
 
-An optimiser or a transform needs no spec: ``training_parts.py`` puts its name into the settings.
+An optimiser or a transform needs no spec: ``training_parts.py`` writes its name into the settings.
 
-``derivation.py`` makes the spec of an installed model with a changed network or recipe, and ``changes.py`` applies
-the change.
+``derivation.py`` derives a model from an installed one by modifying its network or recipe, and ``changes.py`` applies
+the modification.
 
-``fingerprints.py`` recognises edits of these objects, and of plugins, by what they compute in ``probes.py`` and
-``preprocessor_probes.py``.
+``fingerprints.py`` detects edits to these objects, and to plugins. It runs them on fixed synthetic inputs ("probes",
+in ``probes.py`` and ``preprocessor_probes.py``) and compares the results with those that were stored.
 """

@@ -1,4 +1,4 @@
-"""Let the ``callbacks`` of a call observe its runs. `medvid.training.callback_watch` acts on what they raise."""
+"""Register the ``callbacks`` of a call as temporary plugins. `medvid.training.callback_watch` handles their errors."""
 
 import sys
 import warnings
@@ -13,10 +13,10 @@ from medvid_core.plugins import check_hook_names, registry
 from medvid_core.runs.record import Run
 from medvid_core.specs import read_signature
 
-_OFFERED = ("run", "step", "summary", "rows", "final")
+_CALLBACK_ARGUMENTS = ("run", "step", "summary", "rows", "final")
 
 _observer_names: list[str] = []
-"""Those under which the callbacks of the running call are registered."""
+"""The plugin names under which the callbacks of the current call are registered."""
 
 
 class StopTraining(Exception):  # noqa: N818  (like StopIteration, it is no error)
@@ -27,7 +27,7 @@ class StopTraining(Exception):  # noqa: N818  (like StopIteration, it is no erro
 
 
 class CallbackError(Exception):
-    """Carries a callback's ``error`` out of a run, past all the code that would take it for one of medvid's."""
+    """Wraps a callback's ``error``, so that medvid's handlers do not mistake it for one of their own errors."""
 
     def __init__(self, error: BaseException) -> None:
         super().__init__(f"A callback raised {error!r}.")
@@ -35,12 +35,15 @@ class CallbackError(Exception):
 
 
 def get_observer_names() -> list[str]:
-    """Return the name under which each callback of the running call is registered, in their order."""
+    """Return the plugin name of each callback of the current call, in the order of the callbacks."""
     return list(_observer_names)
 
 
-class _AfterValidation:
-    """Calls a function with those arguments of ``medvid_evaluated`` that it names. What it prints is not muted."""
+class _FunctionCallback:
+    """Adapts a plain function to the hook ``medvid_evaluated``, which runs after each evaluation.
+
+    The function receives only the hook arguments that its signature names. Its printed output is never muted.
+    """
 
     def __init__(self, function: Callable[..., object]) -> None:
         self.function = function
@@ -48,24 +51,26 @@ class _AfterValidation:
         self.stderr = sys.stderr
         self.was_called = False
         signature = read_signature(function)
-        takes_all = any(argument.kind is argument.VAR_KEYWORD for argument in signature.parameters.values())
-        self.wanted = [name for name in _OFFERED if takes_all or name in signature.parameters]
+        has_var_keyword = any(argument.kind is argument.VAR_KEYWORD for argument in signature.parameters.values())
+        self.argument_names = [name for name in _CALLBACK_ARGUMENTS if has_var_keyword or name in signature.parameters]
         try:
-            signature.bind(**dict.fromkeys(self.wanted))
+            signature.bind(**dict.fromkeys(self.argument_names))
         except TypeError as error:
             raise ConfigError(
-                f"Your callback cannot be called: {error}. Name its arguments with any of {', '.join(_OFFERED)}."
+                f"Your callback cannot be called: {error}. Name its arguments with any of "
+                f"{', '.join(_CALLBACK_ARGUMENTS)}."
             ) from None
 
     @hookimpl
     def medvid_evaluated(
         self, run: Run, step: int, final: bool, rows: Sequence[Mapping[str, Any]], summary: Mapping[str, float]
     ) -> None:
-        offered = {"run": run, "step": step, "summary": summary, "rows": rows, "final": final}
+        available_arguments = {"run": run, "step": step, "summary": summary, "rows": rows, "final": final}
         with redirect_stdout(self.stdout), redirect_stderr(self.stderr):
-            if "final" in self.wanted or not final:  # only then can it tell test cases from validation cases
+            # Without the argument `final`, the function could not distinguish test results from validation results.
+            if "final" in self.argument_names or not final:
                 self.was_called = True
-                self.function(**{name: offered[name] for name in self.wanted})
+                self.function(**{name: available_arguments[name] for name in self.argument_names})
             elif not (self.was_called or run.record["dataset"]["cases"].get("val")):
                 warnings.warn("Your callback was never called, as nothing was validated. Set split.val.", stacklevel=1)
 
@@ -76,7 +81,7 @@ def register_callbacks(callbacks: Sequence[object]) -> Iterator[None]:
     manager = registry().manager
     with ExitStack() as stack:
         for callback in callbacks:
-            observer = _AfterValidation(callback) if callable(callback) else callback
+            observer = _FunctionCallback(callback) if callable(callback) else callback
             check_hook_names(observer)
             _observer_names.append(str(manager.register(observer)))
             stack.callback(_observer_names.pop)

@@ -1,4 +1,4 @@
-"""Apply the change of a derived model to a network, and record which layers it has added or altered."""
+"""Apply a derived model's ``change`` function to a network, and record which layers it added or modified."""
 
 import dataclasses
 import traceback
@@ -12,24 +12,24 @@ from medvid.own.conventions import unwrap_partial
 from medvid_core.errors import ConfigError, did_you_mean, few
 from medvid_core.specs import ModelSpec
 
-_MARK = "medvid_is_changed"
-"""The attribute by which a layer of a derived model says whether the change has added or altered it."""
+_CHANGED_ATTRIBUTE = "medvid_is_changed"
+"""The attribute that flags a layer of a derived model as added or modified by the change."""
 
 _CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
 
 type Snapshot = list[tuple[object, ...]]
-"""The name of each attribute of a layer, followed by what describes its value."""
+"""The state of a layer: one tuple per attribute, with its name followed by a description of its value."""
 
 
 @dataclass(frozen=True)
 class Changes:
-    """What a change has done to the parameters of a network. The default describes a network that is not derived.
+    """The effect of a change on a network's parameters. The default values describe a network that is not derived.
 
     Attributes:
-        new: the names of the parameters that the change has added, also in the place of others.
-        former_names: for each parameter that it has kept, the name in the unchanged network.
-        original: the names of all parameters of the unchanged network.
-        learning: whether a parameter learns, for the new ones and for those that the change has frozen or unfrozen.
+        new: the names of the parameters that the change added, including replacements of others.
+        former_names: for each retained parameter, its name in the base network.
+        original: the names of all parameters of the base network.
+        learning: ``requires_grad`` of the new parameters, and of those that the change froze or unfroze.
     """
 
     new: frozenset[str] = frozenset()
@@ -43,48 +43,61 @@ def get_changes(network: nn.Module) -> Changes:
     return getattr(network, "medvid_changes", Changes())
 
 
-def is_changed(part: nn.Module) -> bool:
-    """Whether the change of a derived model has added or altered any layer of a network, or of a part of it."""
-    return any(getattr(layer, _MARK, False) for layer in part.modules())
+def is_changed(module: nn.Module) -> bool:
+    """Return whether the change of a derived model added or modified this module or any of its submodules."""
+    return any(getattr(layer, _CHANGED_ATTRIBUTE, False) for layer in module.modules())
 
 
-def apply_change(network: nn.Module, change: Callable[[nn.Module], object], model: str) -> nn.Module:
-    """Return the network as the derived ``model`` has it. Later random numbers are those that the base model would get.
+def apply_change(network: nn.Module, change: Callable[[nn.Module], object], model_name: str) -> nn.Module:
+    """Apply ``change`` and return the derived network. The random generator is left as the base model would leave it.
 
     Raises:
-        ConfigError: the change fails, returns something else than a network, or adds layers without a size.
+        ConfigError: the change fails, returns something other than a network, or adds lazy layers.
     """
-    names = {weight: name for name, weight in network.named_parameters()}
-    learnt = {weight: weight.requires_grad for weight in names}
+    original_names = {weight: name for name, weight in network.named_parameters()}
+    was_trainable = {weight: weight.requires_grad for weight in original_names}
     for layer in network.modules():
-        setattr(layer, _MARK, False)  # a copy of the layer will carry this too
-    before = {layer: _take_snapshot(layer) for layer in network.modules()}
-    whose = f"The change of {model}, {getattr(unwrap_partial(change), '__name__', type(change).__name__)},"
-    changed = _call_change(network, change, whose)
-    if lazy := [name for name, weight in changed.named_parameters() if nn.parameter.is_lazy(weight)]:
-        raise ConfigError(f"{whose} adds the lazy {few(lazy)}. State their sizes, as in nn.Linear(64, 2).")
-    if changed is network:
-        _refuse_misspelt_layer(before, whose)
-    for layer in changed.modules():
-        if layer not in before and hasattr(layer, _MARK):  # the copy of a frozen layer is a new layer, and learns
+        setattr(layer, _CHANGED_ATTRIBUTE, False)  # copies inherit the attribute, which identifies them below
+    snapshots = {layer: _take_snapshot(layer) for layer in network.modules()}
+    change_name = getattr(unwrap_partial(change), "__name__", type(change).__name__)
+    error_subject = f"The change of {model_name}, {change_name},"
+    changed_network = _call_change(network, change, error_subject)
+    lazy_names = [name for name, weight in changed_network.named_parameters() if nn.parameter.is_lazy(weight)]
+    if lazy_names:
+        raise ConfigError(
+            f"{error_subject} adds the lazy {few(lazy_names)}. State their sizes, as in nn.Linear(64, 2)."
+        )
+    if changed_network is network:
+        _reject_misspelt_layer(snapshots, error_subject)
+    for layer in changed_network.modules():
+        is_copy = layer not in snapshots and hasattr(layer, _CHANGED_ATTRIBUTE)
+        if is_copy:  # a copy counts as a new layer, and is trainable even if its original is frozen
             for weight in layer.parameters(recurse=False):
-                weight.requires_grad_(weight.requires_grad or weight not in names)
-        setattr(layer, _MARK, before.get(layer) != _take_snapshot(layer))
-    stage = getattr(network, "temporal_stage", None)
-    if any(layer is stage for layer in changed.modules()) and not hasattr(changed, "temporal_stage"):
-        vars(changed)["temporal_stage"] = stage  # prediction looks for it here, and not inside a wrapper
-    weights = dict(changed.named_parameters())
-    changed.medvid_changes = Changes(  # type: ignore[assignment]  # plain data on a module
-        new=frozenset(name for name, weight in weights.items() if weight not in names),
-        former_names={name: names[weight] for name, weight in weights.items() if weight in names},
-        original=tuple(names.values()),
-        learning={name: each.requires_grad for name, each in weights.items() if learnt.get(each) != each.requires_grad},
+                weight.requires_grad_(weight.requires_grad or weight not in original_names)
+        setattr(layer, _CHANGED_ATTRIBUTE, snapshots.get(layer) != _take_snapshot(layer))
+    temporal_stage = getattr(network, "temporal_stage", None)
+    if any(layer is temporal_stage for layer in changed_network.modules()) and not hasattr(
+        changed_network, "temporal_stage"
+    ):
+        vars(changed_network)["temporal_stage"] = (
+            temporal_stage  # prediction looks for it here, and not inside a wrapper
+        )
+    weights = dict(changed_network.named_parameters())
+    changed_network.medvid_changes = Changes(  # type: ignore[assignment]  # plain data on a module
+        new=frozenset(name for name, weight in weights.items() if weight not in original_names),
+        former_names={name: original_names[weight] for name, weight in weights.items() if weight in original_names},
+        original=tuple(original_names.values()),
+        learning={
+            name: weight.requires_grad
+            for name, weight in weights.items()
+            if was_trainable.get(weight) != weight.requires_grad
+        },
     )
-    return changed
+    return changed_network
 
 
 def refuse_idle_change(network: nn.Module, spec: ModelSpec) -> None:
-    """Raise a `ConfigError` if a derived model has just the network of its base model."""
+    """Raise a `ConfigError` if a derived model's change left the base network unmodified."""
     if spec.change and not is_changed(network):
         raise ConfigError(
             f"The change of {spec.name} changes nothing in this {type(network).__name__}, whose layers depend on the "
@@ -92,48 +105,51 @@ def refuse_idle_change(network: nn.Module, spec: ModelSpec) -> None:
         )
 
 
-def _refuse_misspelt_layer(before: Mapping[nn.Module, Snapshot], whose: str) -> None:
-    """Raise a `ConfigError` if a change has only added layers under new names, which no ``forward`` can know."""
-    strays = []
-    for layer, earlier in before.items():
-        known = {key for key, *_ in earlier} | {"temporal_stage"}
-        added = [] if isinstance(layer, _CONTAINERS) else [name for name in layer._modules if name not in known]
-        if [entry for entry in _take_snapshot(layer) if entry[0] not in added] != earlier:
-            return
-        strays += [(layer, name) for name in added]
-    if strays:
-        layer, name = strays[0]
-        meant = did_you_mean(name, [child for child in layer._modules if child != name])
+def _reject_misspelt_layer(snapshots: Mapping[nn.Module, Snapshot], error_subject: str) -> None:
+    """Raise a `ConfigError` if a change only added layers under new attribute names, which no ``forward`` calls."""
+    unused_layers = []
+    for layer, snapshot in snapshots.items():
+        known_names = {key for key, *_ in snapshot} | {"temporal_stage"}
+        added_names = []
+        if not isinstance(layer, _CONTAINERS):
+            added_names = [name for name in layer._modules if name not in known_names]
+        if [entry for entry in _take_snapshot(layer) if entry[0] not in added_names] != snapshot:
+            return  # the change also modified something that existed
+        unused_layers += [(layer, name) for name in added_names]
+    if unused_layers:
+        layer, name = unused_layers[0]
+        suggestion = did_you_mean(name, [child for child in layer._modules if child != name])
         raise ConfigError(
-            f"{whose} gives a {type(layer).__name__} the new layer {name!r}, which nothing calls.{meant} Replace a "
-            "block that the system's page names, or wrap one."
+            f"{error_subject} gives a {type(layer).__name__} the new layer {name!r}, which nothing calls.{suggestion} "
+            "Replace a block that the system's page names, or wrap one."
         )
 
 
-def _call_change(network: nn.Module, change: Callable[[nn.Module], object], whose: str) -> nn.Module:
+def _call_change(network: nn.Module, change: Callable[[nn.Module], object], error_subject: str) -> nn.Module:
     try:
         with torch.random.fork_rng(devices=()):
-            returned = change(network)
+            result = change(network)
     except Exception as error:
-        called = traceback.extract_tb(error.__traceback__)[1:]
-        place = f" at line {called[0].lineno} of {called[0].filename}" if called else ""
+        user_frames = traceback.extract_tb(error.__traceback__)[1:]
+        location = f" at line {user_frames[0].lineno} of {user_frames[0].filename}" if user_frames else ""
         raise ConfigError(
-            f"{whose} fails{place}: {type(error).__name__}: {str(error).rstrip('.')}. It is called with the network, "
-            f"here a {type(network).__name__}, whose layers depend on the plan, the preset and train.method."
+            f"{error_subject} fails{location}: {type(error).__name__}: {str(error).rstrip('.')}. It is called with the "
+            f"network, here a {type(network).__name__}, whose layers depend on the plan, the preset and train.method."
         ) from error
-    if not isinstance(returned, nn.Module | None):
-        raise ConfigError(f"{whose} returned a {type(returned).__name__}. Return nothing, or the whole network.")
-    return network if returned is None else returned
+    if not isinstance(result, nn.Module | None):
+        raise ConfigError(f"{error_subject} returned a {type(result).__name__}. Return nothing, or the whole network.")
+    return network if result is None else result
 
 
 def _take_snapshot(layer: nn.Module) -> Snapshot:
-    """Describe the class, attributes, hooks, children and weights of a layer, so that any edit of them shows."""
+    """Record the class, attributes, hooks, children and weights of a layer, so that any modification is detected."""
     snapshot: Snapshot = [("__class__", type(layer))]
     for name, attribute in vars(layer).items():
-        for key, value in attribute.items() if isinstance(attribute, dict) else [(name, attribute)]:
+        entries = attribute if isinstance(attribute, dict) else {name: attribute}
+        for key, value in entries.items():
             if isinstance(value, Tensor):
-                total = None if value.is_meta else repr(value.detach().sum(dtype=torch.float64).item())
-                snapshot.append((key, id(value), value.shape, value.requires_grad, total))
+                checksum = None if value.is_meta else repr(value.detach().sum(dtype=torch.float64).item())
+                snapshot.append((key, id(value), value.shape, value.requires_grad, checksum))
             else:
                 snapshot.append((key, value if isinstance(value, nn.Module) else repr(value)))
     return snapshot

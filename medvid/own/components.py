@@ -1,4 +1,4 @@
-"""Turn the arguments ``loss``, ``metrics`` and ``callbacks`` of a call into settings and observers."""
+"""Register the ``loss``, ``metrics`` and ``callbacks`` arguments of a call, and convert them to settings."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -16,7 +16,7 @@ from medvid_core.config.values import flatten
 from medvid_core.errors import ConfigError
 
 type Function = Callable[..., Any] | str
-"""A loss or a metric: a function, or the name of one that a plugin offers."""
+"""A loss or a metric: a function, or the name of one that a plugin provides."""
 
 type GivenLoss = Function | Sequence[Function | float | tuple[Function, float]]
 """A loss, or a list of losses to add up. Each may be a pair with its weight."""
@@ -26,33 +26,45 @@ type GivenLoss = Function | Sequence[Function | float | tuple[Function, float]]
 def bring_components(
     loss: GivenLoss | None, metrics: Sequence[Function], callbacks: Sequence[object] = (), out: Path | None = None
 ) -> Iterator[list[str]]:
-    """Bring them until the block ends, and yield the settings that choose them; see `choose_free_name` for ``out``.
+    """Context manager that registers the custom components, and yields the ``key=value`` overrides that select them.
+
+    See `choose_free_name` for ``out``.
 
     Raises:
-        ConfigError: one of them is of the wrong kind, or a metric is given twice.
+        ConfigError: a component has the wrong type, or a metric is given twice.
     """
     if not isinstance(metrics, list | tuple) or not isinstance(callbacks, list | tuple):
         raise ConfigError("metrics or callbacks is not a list. Give lists, such as metrics=['auto', my_metric].")
     with ExitStack() as stack, register_callbacks(callbacks):
         for metric in metrics:
             _require_function("metric", metric)
-        names = [
-            metric if isinstance(metric, str) else stack.enter_context(bring("metric", choose_name(metric), metric))
-            for metric in metrics
-        ]
-        if len({metric if isinstance(metric, str) else id(metric) for metric in metrics}) < len(metrics):
+        names = _register_metrics(stack, metrics, [_choose_metric_name(metric) for metric in metrics])
+        distinct_metrics = {metric if isinstance(metric, str) else id(metric) for metric in metrics}
+        if len(distinct_metrics) < len(metrics):
             raise ConfigError(f"One of the metrics {', '.join(names)} is given twice. Give each once.")
-        names = [
-            name if isinstance(metric, str) else stack.enter_context(bring("metric", name, metric))
-            for metric, name in zip(metrics, _tell_apart(metrics, names), strict=True)
-        ]
-        words = [as_word("metrics", names)] if names else []
-        yield words if loss is None else [*words, as_word("loss", stack.enter_context(bring_loss(loss, out)))]
+        names = _register_metrics(stack, metrics, _make_names_unique(metrics, names))
+        overrides = [as_word("metrics", names)] if names else []
+        if loss is not None:
+            loss_setting = stack.enter_context(bring_loss(loss, out))
+            overrides.append(as_word("loss", loss_setting))
+        yield overrides
+
+
+def _choose_metric_name(metric: Function) -> str:
+    return metric if isinstance(metric, str) else choose_name(metric)
+
+
+def _register_metrics(stack: ExitStack, metrics: Sequence[Function], names: Sequence[str]) -> list[str]:
+    """Register the metrics that are functions until ``stack`` closes, and return the names of all metrics."""
+    return [
+        name if isinstance(metric, str) else stack.enter_context(bring("metric", name, metric))
+        for metric, name in zip(metrics, names, strict=True)
+    ]
 
 
 @contextmanager
 def bring_loss(loss: GivenLoss, out: Path | None = None, row: Path | None = None) -> Iterator[str]:
-    """Bring the functions of a loss until the block ends, and yield the value of the setting ``loss``.
+    """Context manager that registers the functions in a loss, and yields the value for the setting ``loss``.
 
     See `choose_free_name` for ``out`` and ``row``.
 
@@ -72,35 +84,39 @@ def bring_loss(loss: GivenLoss, out: Path | None = None, row: Path | None = None
 
 
 def take_loss(settings: GivenSettings, loss: GivenLoss | None = None) -> tuple[GivenSettings, GivenLoss | None]:
-    """Return the settings of a call without a loss that has functions, and that loss or else the argument ``loss``.
+    """Separate a loss that contains Python functions from the settings of a call.
+
+    Returns:
+        The remaining settings, and that loss. If the settings hold none, the argument ``loss`` is returned.
 
     Raises:
-        ConfigError: both are there.
+        ConfigError: both the settings and the argument ``loss`` hold one.
     """
     if not isinstance(settings, Mapping):
         return settings, loss
-    remaining = flatten(settings)
+    remaining_settings = flatten(settings)
     for key in ("loss", "loss.name"):
-        if has_functions(remaining.get(key)):
+        if has_functions(remaining_settings.get(key)):
             if loss is not None:
                 raise ConfigError("The loss is given twice. Give it either in the settings or as loss=.")
-            loss = remaining.pop(key)
-    return remaining, loss
+            loss = remaining_settings.pop(key)
+    return remaining_settings, loss
 
 
-def _require_function(kind: str, given: object) -> None:
-    if not isinstance(given, str) and (not callable(given) or isinstance(given, type)):
-        of_sums = " A sum is a list, such as ['dice', (my_loss, 0.1)]." if kind == "loss" else ""
-        raise ConfigError(f"{given!r} is not a {kind}. Give a name, a function or an instance.{of_sums}")
+def _require_function(kind: str, component: object) -> None:
+    if not isinstance(component, str) and (not callable(component) or isinstance(component, type)):
+        sum_hint = " A sum is a list, such as ['dice', (my_loss, 0.1)]." if kind == "loss" else ""
+        raise ConfigError(f"{component!r} is not a {kind}. Give a name, a function or an instance.{sum_hint}")
 
 
-def _tell_apart(metrics: Sequence[Function], names: list[str]) -> list[str]:
-    """Add the options of a ``partial`` to equal names, and number those that are still equal."""
-    detailed = [
+def _make_names_unique(metrics: Sequence[Function], names: list[str]) -> list[str]:
+    """Make duplicate names unique: append the options of a ``partial``, and then a number if that is not enough."""
+    detailed_names = [
         name_with_options(metric) if names.count(name) > 1 else name
         for metric, name in zip(metrics, names, strict=True)
     ]
-    return [
-        f"{name}-{detailed[: place + 1].count(name)}" if detailed.count(name) > 1 else name
-        for place, name in enumerate(detailed)
-    ]
+    unique_names = []
+    for index, name in enumerate(detailed_names):
+        occurrence = detailed_names[: index + 1].count(name)
+        unique_names.append(f"{name}-{occurrence}" if detailed_names.count(name) > 1 else name)
+    return unique_names

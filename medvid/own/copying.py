@@ -1,8 +1,8 @@
-"""Copy a module so that the copy computes with its own layers and weights.
+"""Deep copy of an `nn.Module` whose closures and hooks refer to the copy's layers and weights.
 
-`copy.deepcopy` shares functions. A lambda, a hook or a patched method that refers to a layer would go on using the
-original's, so such functions are made again around the copied layers. It also drops the attributes and hooks of
-parameters, which are restored here.
+`copy.deepcopy` does not copy functions. A lambda, a hook or a patched method that refers to a layer would keep using
+the original layer, so such functions are rebuilt around the copied layers. `copy.deepcopy` also drops the attributes
+and hooks of parameters, which are restored here.
 """
 
 import copy
@@ -20,20 +20,20 @@ from torch import Tensor, fx, nn
 from medvid_core.errors import ConfigError
 
 type Memo = dict[int, Any]
-"""As `copy.deepcopy` keeps it: the copy of each object, by the ``id`` of the original."""
+"""The memo of `copy.deepcopy`: the copy of each object, by the ``id`` of the original."""
 
-_PLAIN = int | float | str | bytes | type | ModuleType | None
+_ATOMIC_TYPES = int | float | str | bytes | type | ModuleType | None
 _PARAMETER_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 def copy_module[T](module: T, replacements: Mapping[int, Tensor] | None = None) -> T:
-    """Return an independent copy of a module, and anything else as it is.
+    """Return an independent copy of a module. Any other object is returned unchanged.
 
-    What its functions use from outside of it, such as a list that a hook fills, stays shared.
+    Objects outside the module that its functions use, such as a list that a hook fills, stay shared.
 
     Args:
         module: the original, which is not changed.
-        replacements: tensors that the copy gets in the place of others, by the ``id`` of those.
+        replacements: tensors to use in the copy, by the ``id`` of the tensors that they replace.
 
     Raises:
         ConfigError: it holds something that cannot be copied, such as an open file.
@@ -42,7 +42,7 @@ def copy_module[T](module: T, replacements: Mapping[int, Tensor] | None = None) 
         return module
     memo: Memo = {**_copy_unusual_tensors(module), **(replacements or {})}
     try:
-        copied = copy.deepcopy(module, memo)
+        module_copy = copy.deepcopy(module, memo)
         for weight in filter(_has_attributes, module.parameters()):
             vars(copy.deepcopy(weight, memo)).update(copy.deepcopy(vars(weight), memo))
         for layer in module.modules():
@@ -54,9 +54,10 @@ def copy_module[T](module: T, replacements: Mapping[int, Tensor] | None = None) 
             f"medvid works on copies of your {type(module).__name__}, and cannot copy {_find_uncopyable(module)}: "
             f"{str(error).rstrip('.')}. Keep that object in a variable outside the module, not in an attribute."
         ) from error
-    for weight in (each for each in copied.parameters() if not each.is_leaf):  # TorchScript ties them to the originals
-        weight.detach_().requires_grad_()
-    return copied
+    for weight in module_copy.parameters():
+        if not weight.is_leaf:  # TorchScript keeps copied parameters in the autograd graph of the originals
+            weight.detach_().requires_grad_()
+    return module_copy
 
 
 def _has_attributes(weight: Tensor) -> bool:
@@ -65,8 +66,8 @@ def _has_attributes(weight: Tensor) -> bool:
 
 
 def _complete_graph_module(original: fx.GraphModule, memo: Memo) -> None:
-    """Give the copy of a traced module, such as torchvision's feature extractor, the modes, hooks and attributes."""
-    duplicate = copy.deepcopy(original, memo).train(original.training)  # that may choose another graph
+    """Restore the training modes, hooks and attributes in the copy of a traced module, such as a feature extractor."""
+    duplicate = copy.deepcopy(original, memo).train(original.training)  # train() may switch to another graph
     modes = {name: layer.training for name, layer in original.named_modules()}
     for name, layer in duplicate.named_modules():
         layer.training = modes.get(name, layer.training)
@@ -76,7 +77,7 @@ def _complete_graph_module(original: fx.GraphModule, memo: Memo) -> None:
 
 
 def _copy_unusual_tensors(module: nn.Module) -> Memo:
-    """Copy the tensors that PyTorch refuses to: lazy buffers, and results such as the weights of ``weight_norm``."""
+    """Copy the tensors that `copy.deepcopy` rejects: lazy buffers, and non-leaf tensors as in ``weight_norm``."""
     values, _ = _trace_references([module], ())
     memo: Memo = {
         key: value.detach().clone() for key, value in values.items() if isinstance(value, Tensor) and not value.is_leaf
@@ -90,7 +91,7 @@ def _find_uncopyable(module: nn.Module) -> str:
     """Name the innermost attribute that cannot be copied."""
     for path, layer in reversed(list(module.named_modules())):
         for name, value in vars(layer).items():
-            memo = {id(kept): kept for kept in (*module.modules(), *module.parameters())}
+            memo = {id(shared): shared for shared in (*module.modules(), *module.parameters())}
             try:
                 copy.deepcopy(value, memo)
             except TypeError, NotImplementedError:
@@ -101,22 +102,28 @@ def _find_uncopyable(module: nn.Module) -> str:
 
 
 class _Rebinder:
-    """Replaces, in all that `copy.deepcopy` has made, the functions that still lead to the original module."""
+    """Replaces, in all objects that `copy.deepcopy` made, the functions that still refer to the original module.
+
+    Attributes:
+        originals: the objects that were copied.
+        values: all objects that are reachable from them, by ``id``. Holding them keeps their ids valid.
+        dependent_ids: the ids of the module's objects, and of everything that refers to them, even indirectly.
+    """
 
     def __init__(self, module: nn.Module, memo: Memo) -> None:
         self.memo = memo
         self.originals: list[Any] = memo[id(memo)]  # `deepcopy` appends whatever it copies
-        owned = [*self.originals, *module.parameters(), *module.buffers()]
-        self.values, referrers = _trace_references(owned, memo)
-        self.bound = {id(value) for value in owned}
-        waiting = list(self.bound)
-        while waiting:
-            newly_bound = set(referrers[waiting.pop()]) - self.bound
-            self.bound |= newly_bound
-            waiting += newly_bound
+        module_objects = [*self.originals, *module.parameters(), *module.buffers()]
+        self.values, referrers = _trace_references(module_objects, memo)
+        self.dependent_ids = {id(value) for value in module_objects}
+        pending_ids = list(self.dependent_ids)
+        while pending_ids:
+            new_ids = set(referrers[pending_ids.pop()]) - self.dependent_ids
+            self.dependent_ids |= new_ids
+            pending_ids += new_ids
 
     def rebind_copies(self) -> None:
-        """Go through the copies, including those that are made on the way."""
+        """Rebind the contents of every copy, including the copies that are made during this loop."""
         for original in self.originals:
             duplicate = self.memo[id(original)]
             if isinstance(duplicate, dict):
@@ -131,12 +138,14 @@ class _Rebinder:
             elif isinstance(duplicate, Tensor):
                 self._copy_hooks(original, duplicate)
             attributes = getattr(duplicate, "__dict__", None)
-            if isinstance(attributes, dict) and not isinstance(duplicate, MethodType):  # that shows its function's
+            # The __dict__ of a bound method is that of its function, which is shared with the original.
+            if isinstance(attributes, dict) and not isinstance(duplicate, MethodType):
                 self._rebind_entries(attributes, attributes.items())
 
     def _rebind_entries(self, container: Any, entries: Iterable[tuple[Any, Any]]) -> None:
         for key, value in list(entries):
-            if (rebound := self._rebind(value)) is not value:
+            rebound = self._rebind(value)
+            if rebound is not value:
                 container[key] = rebound
 
     def _copy_hooks(self, original: Tensor, duplicate: Tensor) -> None:
@@ -145,13 +154,13 @@ class _Rebinder:
                 setattr(duplicate, name, OrderedDict((key, self._copy(hook)) for key, hook in hooks.items()))
 
     def _rebind(self, value: Any) -> Any:
-        """Return what takes the place of a value within a copy. Only immutable values need another."""
+        """Return the replacement for a value inside a copy. Only immutable values need one."""
         if type(value) is tuple:
             items = tuple(map(self._rebind, value))
             return value if all(new is old for new, old in zip(items, value, strict=True)) else items
-        if isinstance(value, MethodType) and id(value.__func__) in self.bound:
+        if isinstance(value, MethodType) and id(value.__func__) in self.dependent_ids:
             return MethodType(self._copy(value.__func__), value.__self__)
-        if id(value) not in self.bound:
+        if id(value) not in self.dependent_ids:
             return value
         if isinstance(value, FunctionType):
             return self.memo.get(id(value)) or self._copy_function(value)
@@ -160,14 +169,17 @@ class _Rebinder:
         return weakref.ref(self._copy(value())) if type(value) is weakref.ref else value
 
     def _copy(self, value: Any) -> Any:
-        """Return the copy of a value that leads to the original module, and any other value as it is."""
-        return self._rebind(copy.deepcopy(value, self.memo)) if id(value) in self.bound else value
+        """Copy a value that refers to the original module. Any other value is returned unchanged."""
+        return self._rebind(copy.deepcopy(value, self.memo)) if id(value) in self.dependent_ids else value
 
     def _copy_function(self, function: FunctionType) -> FunctionType:
+        """Rebuild a function with a closure, globals and defaults that refer to the copied objects."""
         cells = function.__closure__ or ()
-        new_cells = [cell for cell in cells if id(cell) in self.bound and id(cell) not in self.memo]
+        new_cells = [cell for cell in cells if id(cell) in self.dependent_ids and id(cell) not in self.memo]
         self.memo |= {id(cell): CellType() for cell in new_cells}
-        used_globals = {name: value for name, value in _read_globals(function).items() if id(value) in self.bound}
+        used_globals = {
+            name: value for name, value in _read_globals(function).items() if id(value) in self.dependent_ids
+        }
         namespace = _Globals(function.__globals__) if used_globals else function.__globals__
         closure = tuple(self.memo.get(id(cell), cell) for cell in cells)
         duplicate = FunctionType(function.__code__, namespace, closure=closure)
@@ -182,8 +194,8 @@ class _Rebinder:
         vars(duplicate).update(self._copy_values(vars(function)))
         return duplicate
 
-    def _copy_values(self, named: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: self._copy(value) for name, value in named.items()}
+    def _copy_values(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: self._copy(value) for name, value in values.items()}
 
 
 class _Globals(dict[str, Any]):
@@ -197,31 +209,32 @@ class _Globals(dict[str, Any]):
         return self.shared[name]
 
 
-def _trace_references(roots: Iterable[Any], copied: Container[int]) -> tuple[dict[int, Any], dict[int, list[int]]]:
-    """Return all that can be reached from some objects, and what refers to each; both by ``id``."""
+def _trace_references(roots: Iterable[Any], copied_ids: Container[int]) -> tuple[dict[int, Any], dict[int, list[int]]]:
+    """Return all objects that are reachable from ``roots``, and the referrers of each. Both are keyed by ``id``."""
     values = {id(root): root for root in roots}
     referrers = defaultdict(list)
-    waiting = list(values.values())
-    while waiting:
-        referrer = waiting.pop()
-        for value in _list_references(referrer, id(referrer) in copied):
-            if not isinstance(value, _PLAIN):
+    pending = list(values.values())
+    while pending:
+        referrer = pending.pop()
+        for value in _list_references(referrer, id(referrer) in copied_ids):
+            if not isinstance(value, _ATOMIC_TYPES):
                 referrers[id(value)].append(id(referrer))
                 if id(value) not in values:
                     values[id(value)] = value
-                    waiting.append(value)
+                    pending.append(value)
     return values, referrers
 
 
 def _list_references(value: Any, is_copied: bool) -> list[Any]:
-    """Return what an object refers to. The objects of libraries are left closed: a logger may lead to everything."""
+    """List the objects that an object refers to. Library objects are not traversed: a logger may reach everything."""
     if isinstance(value, dict):
         return [*value, *value.values()]
     if isinstance(value, list | tuple | set | frozenset):
         return list(value)
     if isinstance(value, FunctionType):
-        named = (value.__kwdefaults__ or {}, vars(value), _read_globals(value))
-        return [*(value.__closure__ or ()), *(value.__defaults__ or ()), *(x for each in named for x in each.values())]
+        namespaces = (value.__kwdefaults__ or {}, vars(value), _read_globals(value))
+        variables = [variable for namespace in namespaces for variable in namespace.values()]
+        return [*(value.__closure__ or ()), *(value.__defaults__ or ()), *variables]
     if isinstance(value, CellType):
         with suppress(ValueError):  # the enclosing function has not set the variable
             return [value.cell_contents]
@@ -231,8 +244,8 @@ def _list_references(value: Any, is_copied: bool) -> list[Any]:
         return [value.func, value.args, value.keywords]
     if type(value) is weakref.ref:
         return [value()]
-    is_open = is_copied or isinstance(value, nn.Module | Tensor | SimpleNamespace)
-    if not is_open and _is_library(type(value).__module__):
+    is_always_traversed = is_copied or isinstance(value, nn.Module | Tensor | SimpleNamespace)
+    if not is_always_traversed and _is_library(type(value).__module__):
         return []
     hooks = [getattr(value, name) for name in _PARAMETER_HOOKS] if isinstance(value, Tensor) else []
     return [*getattr(value, "__dict__", {}).values(), *hooks]

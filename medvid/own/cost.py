@@ -1,4 +1,8 @@
-"""Declare the costs of a network whose author has not. They are the first guess, which a plan's timings correct."""
+"""Estimate the time and memory of a network whose author declared none.
+
+The planner starts from these estimates and corrects them with measured timings. A `Candidate` is one model
+configuration that the planner may choose.
+"""
 
 import math
 import os
@@ -21,21 +25,24 @@ from medvid_core.models import build
 from medvid_core.specs import Candidate, ClipSpec, ModelSpec, OutputSpec, resolve
 from medvid_core.tasks import task_of
 
-OPERATIONS_PER_S, SECONDS_PER_GB = 60e9, 1.5
-"""The speed of a CPU core in products, and its time for each gigabyte that a step keeps for the backward pass."""
+OPERATIONS_PER_S = 60e9
+"""The floating-point operations per second of one CPU core in matrix products."""
 
-_KEPT = ("metrics", "loss.class_weights", "train.accumulate", "train.calibrate", "train.max_steps")
-"""If the recipe has these settings, the plan follows them."""
+SECONDS_PER_GB = 1.5
+"""The time that a CPU core spends per gigabyte of activations saved for the backward pass."""
+
+_RECIPE_KEYS = ("metrics", "loss.class_weights", "train.accumulate", "train.calibrate", "train.max_steps")
+"""The plan keeps the recipe's values of these settings."""
 
 _TRIAL_SIDE = 160
-"""The cost of a network that takes any size is counted on frames of about this side."""
+"""The approximate frame side, in pixels, at which a network that accepts any size is measured."""
 
 
 def measure_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> Candidate:
-    """Return the candidate with the cost, memory and clip length of the brought network; see `Candidate.refine`."""
+    """Return the candidate with the cost, memory and clip length of the custom network; see `Candidate.refine`."""
     clip = replace(draft.input_spec, frames=draft.config.clip.frames, size=draft.config.clip.size)
     network = build_network(draft.model.name, None, outputs, clip)
-    if isinstance(network.network, FrameByFrame) and all(task_of(each).belongs_to == "pixel" for each in outputs):
+    if isinstance(network.network, FrameByFrame) and all(task_of(output).belongs_to == "pixel" for output in outputs):
         candidate = replace(candidate, frames=1)
     with suppress(KeyError):  # a blank batch may lack an entry that the network reads
         return count_cost(candidate, network, clip)
@@ -43,7 +50,7 @@ def measure_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tupl
 
 
 def count_cost(candidate: Candidate, network: nn.Module, clip: ClipSpec) -> Candidate:
-    """Return the candidate with the cost and memory that a network has on a blank clip."""
+    """Return the candidate with the seconds and gigabytes per megapixel that a network needs on a blank clip."""
     batch = make_trial_batch(network, clip, clip.frames)
     with set_to_evaluation(network), FlopCounterMode(display=False) as counter:
         gigabytes = peak_bytes(lambda: network(batch), torch.device("cpu")) / 1e9
@@ -70,12 +77,16 @@ def _apply_change(model: ModelSpec, network: nn.Module, config: object) -> nn.Mo
 
 
 def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> Candidate:
-    """Give a model that lists no candidate its cost, and its recipe's clips as the largest; see `Candidate.refine`."""
-    config, clips = draft.config, draft.config.clip
-    clip = replace(draft.input_spec, frames=clips.frames, size=clips.size)
+    """Complete the candidate of a model that declares none; see `Candidate.refine`.
 
-    def try_on(clip: ClipSpec) -> Candidate | None:
-        with suppress(Exception), torch.random.fork_rng(devices=()):  # libraries refuse a shape with any kind of error
+    Its cost is measured, and the clip size and length of the model's recipe become the upper limits.
+    """
+    config = draft.config
+    clip_config = config.clip
+    clip = replace(draft.input_spec, frames=clip_config.frames, size=clip_config.size)
+
+    def try_measuring(clip: ClipSpec) -> Candidate | None:
+        with suppress(Exception), torch.random.fork_rng(devices=()):  # libraries reject a shape with any kind of error
             network = build.build_network(draft.model, config.model.config, outputs, clip)
             network = _apply_change(draft.model, network, config.model.config)
             network.register_forward_hook(Outputs(draft.model.name, outputs))
@@ -83,22 +94,29 @@ def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple
                 return count_cost(candidate, network, clip)
         return None
 
-    step, side = math.lcm(16, clip.multiple), math.isqrt(math.prod(clip.size))
-    keeps_size = side <= 64 or clip.fixed_size or bool(draft.model.framing or clips.patch) or config.prepares_videos
-    keeps_length = clip.fixed_frames or clips.overlap > 0
-    # A network may need a size or a length without declaring it, so odd ones are tried.
-    height = step * (1 + 2 * (min(side, _TRIAL_SIDE) // (2 * step)))
-    odd = replace(clip, size=(height, height + 2 * step))
-    resized = None if keeps_size else try_on(odd)
-    if counted := resized or try_on(clip):
-        keeps_size = resized is None
-        keeps_length = keeps_length or not all(try_on(replace(odd if resized else clip, frames=n)) for n in (1, 3))
+    size_step = math.lcm(16, clip.multiple)
+    side = math.isqrt(math.prod(clip.size))
+    keeps_size = (
+        side <= 64 or clip.fixed_size or bool(draft.model.framing or clip_config.patch) or config.prepares_videos
+    )
+    keeps_length = clip.fixed_frames or clip_config.overlap > 0
+    # A network may need a certain size or length without declaring it. Odd multiples of the step, a frame that is not
+    # square, and odd lengths reveal that.
+    height = size_step * (1 + 2 * (min(side, _TRIAL_SIDE) // (2 * size_step)))
+    odd_clip = replace(clip, size=(height, height + 2 * size_step))
+    resized_candidate = None if keeps_size else try_measuring(odd_clip)
+    measured_candidate = resized_candidate or try_measuring(clip)
+    if measured_candidate:
+        keeps_size = resized_candidate is None
+        if not keeps_length:
+            accepted_clip = odd_clip if resized_candidate else clip
+            keeps_length = not all(try_measuring(replace(accepted_clip, frames=frames)) for frames in (1, 3))
     else:
         summary = f"{candidate.summary}, whose cost is unknown and taken for that of a ResNet-50"
-        counted = replace(candidate, summary=summary, cost=11.0, memory=2.0)
-    settings = {key: draft.settings[key] for key in _KEPT if draft.origins.get(key, DEFAULT) != DEFAULT}
+        measured_candidate = replace(candidate, summary=summary, cost=11.0, memory=2.0)
+    settings = {key: draft.settings[key] for key in _RECIPE_KEYS if draft.origins.get(key, DEFAULT) != DEFAULT}
     if keeps_size:
         settings["clip.size"] = clip.size
     if keeps_length:
         settings["clip.frames"] = clip.frames
-    return replace(counted, settings=settings, sides=(*range(64, side, 32), side), frames=clip.frames)
+    return replace(measured_candidate, settings=settings, sides=(*range(64, side, 32), side), frames=clip.frames)

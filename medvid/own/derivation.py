@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from medvid.settings.added import parse_added_settings, refer_to_config
+from medvid.settings.added import make_config_reference, parse_added_settings
 from medvid.settings.loss_terms import format_loss, pair_with_weights, parse_loss
 from medvid.settings.parsing import parse_overrides, to_words
 from medvid_core import plugins
@@ -14,7 +14,7 @@ from medvid_core.config.values import flatten
 from medvid_core.errors import ConfigError
 from medvid_core.specs import ModelSpec, Settings, read_signature, resolve
 
-_NOT_OF_A_MODEL = ("dataset.", "split.", "model.name")
+_FORBIDDEN_RECIPE_PREFIXES = ("dataset.", "split.", "model.name")
 
 
 def derive(
@@ -60,7 +60,7 @@ def derive(
         name=name,
         tasks=(),
         build="",
-        config=refer_to_config(model, added_settings),
+        config=make_config_reference(model, added_settings),
         base=model,
         change=None if change is None else Change(name, change),
         overrides=overrides,
@@ -68,37 +68,37 @@ def derive(
     )
     if plugins.is_loading.get():
         return draft
-    derived = plugins.inherit(plugins.registry(), draft)
-    resolve(derived.config)  # it refuses a setting that the base model has
-    return derived
+    derived_spec = plugins.inherit(plugins.registry(), draft)
+    resolve(derived_spec.config)  # raises if the base model already has one of the added settings
+    return derived_spec
 
 
 def _parse_recipe(recipe: Settings) -> dict[str, Any]:
-    """Return a recipe by dotted key, as plain data. Only a loss with functions stays as it is, until it is brought."""
+    """Return a recipe as plain data by dotted key. A loss with functions is kept unchanged until it is registered."""
     if not isinstance(recipe, Mapping):
         raise ConfigError(f"recipe has the type {type(recipe).__name__}. Give settings, such as {{'loss': 'focal'}}.")
-    given = flatten(recipe)
-    if "weights" in given:
+    flat_recipe = flatten(recipe)
+    if "weights" in flat_recipe:
         raise ConfigError(
             "A recipe cannot hold weights. Give them to the call, as weights=NAME, or to one row of compare, as "
             "(model, {'weights': NAME}). A recipe can choose the backbone's architecture, with model.encoder or, in "
             "the two-stream models, model.trunk."
         )
-    loss = given.pop("loss", given.pop("loss.name", None))
-    parsed = parse_overrides(to_words(given))
-    if foreign := [key for key in parsed if key.startswith(_NOT_OF_A_MODEL)]:
-        raise ConfigError(f"{foreign[0]} cannot be in the recipe of a derived model. Set it when you train.")
+    loss = flat_recipe.pop("loss", flat_recipe.pop("loss.name", None))
+    overrides = parse_overrides(to_words(flat_recipe))
+    if forbidden_keys := [key for key in overrides if key.startswith(_FORBIDDEN_RECIPE_PREFIXES)]:
+        raise ConfigError(f"{forbidden_keys[0]} cannot be in the recipe of a derived model. Set it when you train.")
     if loss is None:
-        return parsed
+        return overrides
     if not has_functions(loss):
-        return parsed | {"loss.name": format_loss(parse_loss(loss))}
+        return overrides | {"loss.name": format_loss(parse_loss(loss))}
     if plugins.is_loading.get():
         raise ConfigError("A plugin's recipe cannot hold a function. Offer the loss in medvid_losses, and name it.")
-    return parsed | {"loss.name": loss}
+    return overrides | {"loss.name": loss}
 
 
 def has_functions(loss: object) -> bool:
-    """Whether any term of a loss is a program's code, and not a name."""
+    """Return whether any term of a loss is a Python callable instead of a name."""
     return any(callable(term) for term, _ in pair_with_weights(loss))
 
 
@@ -117,14 +117,19 @@ def _check_change(change: Any, added_settings: Settings) -> None:
 
 @dataclass(frozen=True)
 class Change:
-    """What `ModelSpec.change` holds: the name of a derived model, and the user's function or a reference to it."""
+    """The value of `ModelSpec.change`: a callable that applies the user's function to a network.
+
+    Attributes:
+        model: the name of the derived model.
+        given: the user's function, or a ``"module:attribute"`` reference to it.
+    """
 
     model: str
     given: Callable[..., Any] | str
 
     @property
     def function(self) -> Any:
-        """The user's function. PluginError: it cannot be imported, or was not brought."""
+        """The user's function. Raises a `PluginError` if it cannot be imported, or was not passed to this call."""
         return resolve(self.given) if isinstance(self.given, str) else self.given
 
     def __call__(self, network: Any, /, **added_settings: Any) -> Any:
@@ -135,6 +140,6 @@ class Change:
 
 
 def get_change(model: ModelSpec) -> Any:
-    """Return the function that the user has given for a derived model. PluginError: it cannot be had."""
+    """Return the user's ``change`` function of a derived model. Raises a `PluginError` if it is unavailable."""
     assert isinstance(model.change, Change)
     return model.change.function

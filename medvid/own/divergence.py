@@ -1,4 +1,4 @@
-"""Tell whether the loss function or the training is to blame for a loss or a gradient that is not finite."""
+"""Diagnose a non-finite loss or gradient: is the loss function faulty, or has the training diverged?"""
 
 from collections import defaultdict
 from collections.abc import Mapping
@@ -14,28 +14,28 @@ from medvid_core.cases import Batch
 from medvid_core.losses.base import Loss
 from medvid_core.training.trainer import Trainer
 
-_DIVERGED = 1e9
+_DIVERGED_MAGNITUDE = 1e9
 """Outputs of this size come from a training that has diverged, and may overflow in any loss."""
 
-_KEPT_STEPS = 8
-"""More steps than lie between computing a loss on a GPU and reading it."""
+_HISTORY_STEPS = 8
+"""How many steps are remembered. This exceeds the delay between computing a loss on a GPU and reading its value."""
 
 
 def advise_on_divergence(config: RunConfig, directory: Path) -> str:
-    """Say which settings may keep a new run from diverging."""
+    """Suggest settings that may keep a new run from diverging."""
     in_float32 = "" if config.train.precision == "no" else ", in float32 (train.precision=no)"
     clipping = "" if 0 < config.optimizer.clip_norm <= 1 else " or with optimizer.clip_norm=1"
     remedy = f"Start a new run with a lower optimizer.lr (here {config.optimizer.lr:g}){in_float32}{clipping}"
-    return remedy + _end_with_weights(directory)
+    return remedy + _format_weights_hint(directory)
 
 
-def _end_with_weights(directory: Path) -> str:
+def _format_weights_hint(directory: Path) -> str:
     weights_option = suggest_weights_option(directory)
     return f"; {weights_option} takes over what was learnt." if weights_option else "."
 
 
 class LossWatch:
-    """Wraps a loss, and records the sizes of what it gets and gives in the last steps.
+    """Wraps a loss, and records the extreme values of its inputs, results and gradients in the last steps.
 
     The records stay on the device and are read only after a failure, so no step waits for a GPU.
     """
@@ -50,9 +50,9 @@ class LossWatch:
         return self.loss.counts(batch)
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
-        """Return its sums."""
+        """Return the sums of the wrapped loss."""
         step = self._trainer.state.step + 1
-        self._magnitudes.pop(step - _KEPT_STEPS, None)
+        self._magnitudes.pop(step - _HISTORY_STEPS, None)
         magnitudes = self._magnitudes.setdefault(step, defaultdict(list))
 
         def record_gradient(gradient: Tensor | None) -> None:
@@ -67,19 +67,27 @@ class LossWatch:
         return sums
 
     def explain_divergence(self, step: int) -> str:
-        """Name the loss if it has failed on sound outputs in a step; else advise as usual. All processes call this."""
+        """Explain a non-finite step. All processes must call this.
+
+        If the network's outputs were reasonable, the message blames the loss. Otherwise it is the trainer's usual one.
+        """
         trainer = self._trainer
-        recorded: Mapping[str, list[Tensor]] = self._magnitudes.get(step, {})
-        records = [{kind: [float(value) for value in values] for kind, values in recorded.items()}]
-        if not trainer.stop.interrupted:  # else the other processes may have ended
+        magnitudes: Mapping[str, list[Tensor]] = self._magnitudes.get(step, {})
+        records = [{kind: [float(value) for value in values] for kind, values in magnitudes.items()}]
+        if not trainer.stop.interrupted:  # after an interrupt, the other processes may have ended
             records = trainer.accelerator.gather_objects(records[0])
-        outputs, value, gradient = (
-            torch.tensor([0.0, *(number for record in records for number in record.get(kind, ()))]).abs().max()
-            for kind in ("outputs", "value", "gradient")
-        )
-        if not outputs < _DIVERGED or (value.isfinite() and gradient.isfinite()):
+
+        def find_max_magnitude(kind: str) -> Tensor:
+            extremes = [extreme for record in records for extreme in record.get(kind, ())]
+            return torch.tensor([0.0, *extremes]).abs().max()
+
+        max_output = find_max_magnitude("outputs")
+        max_loss = find_max_magnitude("value")
+        max_gradient = find_max_magnitude("gradient")
+        has_diverged = not max_output < _DIVERGED_MAGNITUDE  # also true for NaN
+        if has_diverged or (max_loss.isfinite() and max_gradient.isfinite()):
             return trainer.explain_divergence(step)
-        if value.isfinite():
+        if max_loss.isfinite():
             symptom = "has a finite value, but no finite gradient"
             remedy = "Add 1e-6 under a root, a power or a logarithm, also in the branch that torch.where discards"
         else:
@@ -89,8 +97,8 @@ class LossWatch:
                 "a logarithm of 0: write `F.logsigmoid(logits)` or `logits.log_softmax(1)`"
             )
         return (
-            f"The network's outputs were finite (up to ±{outputs:.3g}), and your loss {trainer.loss_name!r} {symptom} "
-            f"for them. {remedy}. Then start a new run{_end_with_weights(trainer.run.directory)}"
+            f"The network's outputs were finite (up to ±{max_output:.3g}), and your loss {trainer.loss_name!r} "
+            f"{symptom} for them. {remedy}. Then start a new run{_format_weights_hint(trainer.run.directory)}"
         )
 
 

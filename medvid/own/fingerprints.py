@@ -1,8 +1,11 @@
-"""Recognise a user's or a plugin's code by what it computes, however an edit has reached it.
+"""Behavioural fingerprints, which detect edits to a user's or a plugin's code by what it computes.
 
-A run's record keeps fingerprints of its network, loss, metrics, preprocessors, optimiser and transform. They do not
-depend on what the run has learnt, so they hold from its first step on. A model file keeps those of its preprocessors,
-and one of its network with the stored weights. medvid's own components have none: its tests keep their results.
+A component is run on fixed synthetic inputs (a *probe*), and a short numeric summary of each result (a *sketch*) is
+stored. An edit is thus detected wherever it was made, and reformatting is not mistaken for one.
+
+A run's record stores fingerprints of its network, loss, metrics, preprocessors, optimiser and transform. They do not
+depend on the trained weights, so they are valid from the first step. A model file stores those of its preprocessors,
+and one of its network with the trained weights. Built-in components have none, because tests keep their results fixed.
 """
 
 import dataclasses
@@ -28,15 +31,15 @@ from medvid.own.stored_fingerprints import (
     FAILURE,
     NETWORK_ENTRY,
     PREPROCESSORS_ENTRY,
-    PROBES,
+    PROBE_VERSION,
     VALUES,
     CodeChange,
     Fingerprint,
     RunFingerprints,
     drop_local_versions,
     find_differing_aspect,
-    list_computed,
-    read_stored,
+    list_computed_results,
+    parse_fingerprints,
 )
 from medvid.own.transforms import probe_transform
 from medvid.settings.loss_terms import LossTerm, is_sum
@@ -52,14 +55,14 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import LossSpec, MetricSpec, ModelSpec, OutputSpec
 
 _initial_losses: dict[str, Any] = {}
-"""See `keep_initial_loss`."""
+"""A copy of each registered custom loss in its initial state, by name; see `keep_initial_loss`."""
 
 
 @contextmanager
 def keep_initial_loss(name: str, function: Any) -> Iterator[None]:
-    """Fingerprint a brought loss as it is now until the block ends, and then give a module its buffers back.
+    """Context manager that keeps a copy of a custom loss for fingerprinting, and restores its buffers on exit.
 
-    Runs and callbacks may change it, and it would then look edited to later folds and calls.
+    Training and callbacks may modify the loss. Later folds and calls would otherwise mistake that for an edit.
     """
     layers = function.modules() if isinstance(function, nn.Module) else ()
     buffers = [(layer, key, buffer) for layer in layers for key, buffer in layer.named_buffers(recurse=False)]
@@ -72,45 +75,54 @@ def keep_initial_loss(name: str, function: Any) -> Iterator[None]:
         for (layer, key, buffer), value in zip(buffers, values, strict=True):
             if value is not None:
                 buffer.data = value
-                setattr(layer, key, buffer.to(getattr(getattr(layer, key), "device", None)))
+                current_device = getattr(getattr(layer, key), "device", None)
+                setattr(layer, key, buffer.to(current_device))
 
 
 def is_editable(kind: str, name: str) -> bool:
-    """Whether a component, such as a ``model`` or a ``loss``, is a program's or a plugin's, and not one of medvid's."""
+    """Return whether a component, such as a ``model`` or a ``loss``, is custom or from a third-party plugin."""
     return normalise(registry().find(kind, name).distribution) not in (*PACKAGES, "medvid", "medvid-core")
 
 
 def fingerprint_code(
     info: ModelInfo, loss_terms: Sequence[LossTerm], metrics: Sequence[str], optimizer: str = "", transform: str = ""
 ) -> dict[str, Any]:
-    """Return the entry ``fingerprints`` of a run's record, as plain data; empty if all components are medvid's."""
-    network_print: Fingerprint | None = None
+    """Return the entry ``fingerprints`` of a run's record, as plain data; empty if all components are built in."""
+    network_fingerprint: Fingerprint | None = None
     if is_editable("model", info.name):
-        network_print = _take_fingerprint("model", info.name, partial(_probe_network, info))
+        network_fingerprint = _take_fingerprint("model", info.name, partial(_probe_network, info))
     configs = {term.label: dataclasses.asdict(term.config) for term in loss_terms}
-    loss_prints = {
+    loss_fingerprints = {
         term.label: _take_fingerprint("loss", term.name, partial(_probe_loss, info, term.name, configs[term.label]))
         for term in loss_terms
         if is_editable("loss", term.name)
     }
-    metric_prints = fingerprint_metrics(info.outputs, metrics)
+    metric_fingerprints = fingerprint_metrics(info.outputs, metrics)
     streams = dict.fromkeys(stream for term in loss_terms for stream in term.spec.streams)
-    preprocessor_prints = _fingerprint_preprocessors(info, tuple(streams))
-    brought_prints = {
+    preprocessor_fingerprints = _fingerprint_preprocessors(info, tuple(streams))
+    training_fingerprints = {
         kind: Fingerprint(name, (), take_sketches(_choose_probe(kind, name, info)), _identify_machine())
         for kind, name in (("optimizer", optimizer), ("transform", transform))
         if is_own(name)
     }
-    if not (network_print or loss_prints or metric_prints or preprocessor_prints or brought_prints):
+    if not (
+        network_fingerprint
+        or loss_fingerprints
+        or metric_fingerprints
+        or preprocessor_fingerprints
+        or training_fingerprints
+    ):
         return {}
-    record = partial(RunFingerprints, model=info.to_dict(), network=network_print, preprocessors=preprocessor_prints)
+    make_fingerprints = partial(
+        RunFingerprints, model=info.to_dict(), network=network_fingerprint, preprocessors=preprocessor_fingerprints
+    )
     if is_sum(loss_terms):
-        fingerprints = record(loss_config=configs, loss_terms=loss_prints)
+        fingerprints = make_fingerprints(loss_config=configs, loss_terms=loss_fingerprints)
     else:
         label = loss_terms[0].label
-        fingerprints = record(loss_config=configs[label], loss=loss_prints.get(label))
-    entries = msgspec.to_builtins(fingerprints, enc_hook=str) | msgspec.to_builtins(brought_prints)
-    return {**entries, "metrics": metric_prints}
+        fingerprints = make_fingerprints(loss_config=configs[label], loss=loss_fingerprints.get(label))
+    entries = msgspec.to_builtins(fingerprints, enc_hook=str) | msgspec.to_builtins(training_fingerprints)
+    return {**entries, "metrics": metric_fingerprints}
 
 
 def fingerprint_metrics(outputs: tuple[OutputSpec, ...], names: Sequence[str]) -> dict[str, Any]:
@@ -122,24 +134,24 @@ def fingerprint_metrics(outputs: tuple[OutputSpec, ...], names: Sequence[str]) -
     }
 
 
-def _fingerprint_preprocessors(info: ModelInfo, further_streams: Sequence[str] = ()) -> tuple[Fingerprint, ...]:
+def _fingerprint_preprocessors(info: ModelInfo, extra_streams: Sequence[str] = ()) -> tuple[Fingerprint, ...]:
     return tuple(
         _take_fingerprint("preprocessor", name, partial(probe_preprocessor, name, info))
-        for name in list_preprocessors(info, further_streams)
+        for name in list_preprocessors(info, extra_streams)
         if is_editable("preprocessor", name)
     )
 
 
 def describe_unchecked_code(fingerprints: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a note for each component of `fingerprint_code` that has failed on the probes."""
-    stored = read_stored(fingerprints, RunFingerprints)
+    """Yield a note for each component in the result of `fingerprint_code` that failed to run on the probes."""
+    stored = parse_fingerprints(fingerprints, RunFingerprints)
     components = [("network", stored.network), ("loss", stored.loss)]
     components += [("loss", fingerprint) for fingerprint in stored.loss_terms.values()]
     components += [("metric", fingerprint) for fingerprint in stored.metrics.values()]
     components += [("preprocessor", fingerprint) for fingerprint in stored.preprocessors]
     components += [("optimizer", stored.optimizer), ("transform", stored.transform)]
     for kind, fingerprint in components:
-        if fingerprint and not list_computed(fingerprint.sketches):
+        if fingerprint and not list_computed_results(fingerprint.sketches):
             yield (
                 f"the {kind} {shorten_name(fingerprint.name)} does not run on made-up clips on the CPU, so medvid "
                 "cannot tell if it is edited. After an edit, use a new folder"
@@ -147,15 +159,16 @@ def describe_unchecked_code(fingerprints: Mapping[str, Any]) -> Iterator[str]:
 
 
 def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChange]:
-    """Compare a run's components with those that have their names now. One that is not there is left out.
+    """Compare a run's stored fingerprints with the current components of the same names. Missing ones are skipped.
 
-    If the run ``is_resumed``, its checkpoint replaces the initial weights, and a plugin may have had a new version.
+    If the run ``is_resumed``, initial weights are not compared, because its checkpoint replaces them. Nor is a plugin
+    whose version has changed.
 
     Raises:
         DataError: the record is damaged.
     """
     record = run.training_record
-    stored = read_stored(record.get("fingerprints", {}), RunFingerprints)
+    stored = parse_fingerprints(record.get("fingerprints", {}), RunFingerprints)
     if not stored.model:
         return []
     info = ModelInfo.from_dict(stored.model)
@@ -171,9 +184,9 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
         if loss and is_present("loss", loss.name) and _is_comparable("loss", loss, is_resumed):
             probe = partial(_probe_loss, info, loss.name, config, with_initial=not is_resumed)
             changes += _compare("loss", loss, probe, must_run=True)
-    for kind, brought in (("optimizer", stored.optimizer), ("transform", stored.transform)):
-        if brought and brought.probes == PROBES and brought.name in get_brought_names(kind):
-            changes += _compare(kind, brought, _choose_probe(kind, brought.name, info), must_run=True)
+    for kind, fingerprint in (("optimizer", stored.optimizer), ("transform", stored.transform)):
+        if fingerprint and fingerprint.probes == PROBE_VERSION and fingerprint.name in get_brought_names(kind):
+            changes += _compare(kind, fingerprint, _choose_probe(kind, fingerprint.name, info), must_run=True)
     return changes + find_changed_metrics(record["fingerprints"].get("metrics", {}), info.outputs, is_resumed)
 
 
@@ -182,14 +195,14 @@ def find_changed_metrics(
 ) -> list[CodeChange]:
     """Like `find_changed_code`, for what `fingerprint_metrics` has returned."""
     changes: list[CodeChange] = []
-    for name, fingerprint in read_stored(fingerprints, dict[str, Fingerprint]).items():
+    for name, fingerprint in parse_fingerprints(fingerprints, dict[str, Fingerprint]).items():
         if is_present("metric", name) and _is_comparable("metric", fingerprint, allows_upgrade):
             changes += _compare("metric", fingerprint, partial(_probe_metric, name, outputs), must_run=True)
     return changes
 
 
 def fingerprint_model(network: nn.Module) -> dict[str, Any]:
-    """Return the entries that the header of a network's file needs for `require_same_network`."""
+    """Return the fingerprints for the header of a model file, which `require_same_network` checks on loading."""
     info = describe(network)
     entries: dict[str, Any] = {}
     if is_editable("model", info.name):
@@ -200,32 +213,35 @@ def fingerprint_model(network: nn.Module) -> dict[str, Any]:
 
 
 def fingerprint_trained_model(network: nn.Module) -> dict[str, Any]:
-    """Like `fingerprint_model`, without what training has left in the network besides its weights, such as autocast."""
+    """Like `fingerprint_model`, on a network rebuilt from the weights, without training state such as autocast."""
     info = describe(network)
     if not is_editable("model", info.name):
         return fingerprint_model(network)
     with isolate():
-        rebuilt = build_model(info)
-        with suppress(RuntimeError):  # loading the file says what does not fit
-            _load_weights(rebuilt, network.state_dict())
-            return fingerprint_model(rebuilt)
+        rebuilt_network = build_model(info)
+        with suppress(RuntimeError):  # a mismatch is reported when the file is loaded
+            _load_weights(rebuilt_network, network.state_dict())
+            return fingerprint_model(rebuilt_network)
     return {}
 
 
 def _load_weights(network: nn.Module, weights: Mapping[str, Any]) -> None:
+    """Load a state dict, ignoring the prefixes that `torch.compile` adds to its keys."""
     names = {probes.strip_compiled(name): name for name in network.state_dict()}
     network.load_state_dict({names.get(probes.strip_compiled(name), name): weights[name] for name in weights})
 
 
 def require_same_network(network: nn.Module, file: Path) -> None:
-    """Refuse a network that was loaded from a file, but predicts something else than the one that was saved there.
+    """Check that a network loaded from a file computes the same as the network that was saved there.
 
     Raises:
-        CheckpointError: it does, or one of its preprocessors makes other inputs.
+        CheckpointError: its predictions differ, or one of its preprocessors produces other inputs.
     """
     preprocessors = _read_preprocessor_fingerprints(file)
     changes = _compare_preprocessors(preprocessors, describe(network), allows_upgrade=True)
-    if changes := changes or _compare_loaded(network, file):
+    if not changes:
+        changes = _compare_loaded_network(network, file)
+    if changes:
         raise CheckpointError(
             f"The code has changed since {file} was trained: {changes[0]}. Restore the code. To train with the edited "
             f"code from these weights, start a new run with --weights {quoted(file)}."
@@ -235,8 +251,8 @@ def require_same_network(network: nn.Module, file: Path) -> None:
 def _read_preprocessor_fingerprints(file: Path) -> tuple[Fingerprint, ...]:
     run = StoredRun.of_model(file)
     if file == run / StoredRun.BEST:
-        return read_stored(run.training_record.get("fingerprints", {}), RunFingerprints).preprocessors
-    return read_stored(checkpoint.peek(file).get(PREPROCESSORS_ENTRY, ()), tuple[Fingerprint, ...])
+        return parse_fingerprints(run.training_record.get("fingerprints", {}), RunFingerprints).preprocessors
+    return parse_fingerprints(checkpoint.peek(file).get(PREPROCESSORS_ENTRY, ()), tuple[Fingerprint, ...])
 
 
 def _compare_preprocessors(
@@ -249,14 +265,14 @@ def _compare_preprocessors(
     return changes
 
 
-def _compare_loaded(network: nn.Module, file: Path) -> list[CodeChange]:
+def _compare_loaded_network(network: nn.Module, file: Path) -> list[CodeChange]:
     header = checkpoint.peek(file)
     run = StoredRun.of_model(file)
     if NETWORK_ENTRY in header:
-        stored: Fingerprint | None = read_stored(header[NETWORK_ENTRY], Fingerprint)
+        stored: Fingerprint | None = parse_fingerprints(header[NETWORK_ENTRY], Fingerprint)
         probe: Probe = partial(probes.probe_trained_network, network)
-    elif file == run / StoredRun.BEST:  # it is written too often to have its own
-        fingerprints = read_stored(run.training_record.get("fingerprints", {}), RunFingerprints)
+    elif file == run / StoredRun.BEST:  # this file is written too often to get its own fingerprint
+        fingerprints = parse_fingerprints(run.training_record.get("fingerprints", {}), RunFingerprints)
         stored = fingerprints.network
         probe = partial(_probe_stored_architecture, fingerprints.model)
     else:
@@ -267,11 +283,11 @@ def _compare_loaded(network: nn.Module, file: Path) -> list[CodeChange]:
 
 
 def _compare_model_file(file: Path) -> list[CodeChange]:
-    """Look at the trained weights too: an edit such as a limit on activations may show only with these."""
+    """Compare with the trained weights too: an edit such as clamping the activations may show only with these."""
     if NETWORK_ENTRY not in checkpoint.peek(file):
         return []
-    with isolate(), suppress(MedvidError):  # the file's own use says what is wrong with it
-        return _compare_loaded(load_model(file), file)
+    with isolate(), suppress(MedvidError):  # a damaged file is reported where it is used
+        return _compare_loaded_network(load_model(file), file)
     return []
 
 
@@ -290,23 +306,25 @@ def _probe_stored_architecture(model: Mapping[str, Any], perturbation: float) ->
 def _probe_loss(
     info: ModelInfo, name: str, config: Mapping[str, Any], perturbation: float, with_initial: bool = True
 ) -> Results:
+    """Probe a loss on the model's declared outputs, and also on any extra outputs that the network has in training."""
     spec = registry().get(LossSpec, name)
     outputs = tuple(output for output in info.outputs if output.task in spec.tasks)
-    with bring("loss", name, _initial_losses[name]) if name in _initial_losses else nullcontext():
+    initial_state = bring("loss", name, _initial_losses[name]) if name in _initial_losses else nullcontext()
+    with initial_state:
         loss = build_loss(spec, build_section(spec.config, "loss", config), outputs)
     module = getattr(loss, "__wrapped__", loss)
     if isinstance(module, nn.Module):
         if with_initial and not _differs_among_processes("loss", name):
             yield from probes.probe_initial_weights(module)
         yield from probes.probe_layout(module)
-    is_self_sufficient = False
-    with suppress(Exception):  # it may read further outputs of the network
+    ran_on_declared_outputs = False
+    with suppress(Exception):  # the loss may need extra outputs of the network
         yield from probes.probe_loss(loss, info.outputs, spec.streams, None, perturbation)
-        is_self_sufficient = True
-    if not is_self_sufficient or is_editable("model", info.name):
-        like = probes.find_training_outputs(build_model(info))
-        if not is_self_sufficient or like[1].keys() > {output.name for output in info.outputs}:
-            yield from probes.probe_loss(loss, info.outputs, spec.streams, like, perturbation)
+        ran_on_declared_outputs = True
+    if not ran_on_declared_outputs or is_editable("model", info.name):
+        training_outputs = probes.find_training_outputs(build_model(info))
+        if not ran_on_declared_outputs or training_outputs[1].keys() > {output.name for output in info.outputs}:
+            yield from probes.probe_loss(loss, info.outputs, spec.streams, training_outputs, perturbation)
 
 
 def _probe_metric(name: str, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:
@@ -315,14 +333,14 @@ def _probe_metric(name: str, outputs: tuple[OutputSpec, ...], perturbation: floa
 
 
 def _choose_probe(kind: str, name: str, info: ModelInfo) -> Probe:
-    """Return the probe of a program's ``optimizer`` or ``transform``."""
+    """Return the probe of a custom ``optimizer`` or ``transform``."""
     if kind == "optimizer":
         return partial(probe_optimizer, get_object(kind, name))
     return partial(probe_transform, name, info)
 
 
 def _differs_among_processes(kind: str, name: str) -> bool:
-    """Whether a module was brought under a launcher, where each process has drawn its own weights."""
+    """Return whether this is a custom module in distributed training, where each process initialised it separately."""
     return os.environ.get("WORLD_SIZE", "1") != "1" and is_own(name) and isinstance(get_object(kind, name), nn.Module)
 
 
@@ -331,25 +349,26 @@ def _take_fingerprint(kind: str, name: str, probe: Probe) -> Fingerprint:
 
 
 def _list_versions(kind: str, name: str) -> tuple[str, ...]:
-    provided = registry().find(kind, name)
-    if isinstance(provided.spec, ModelSpec) and provided.spec.base:
-        return provided.version, registry().find(kind, provided.spec.base).version
-    return (provided.version,)
+    registration = registry().find(kind, name)
+    if isinstance(registration.spec, ModelSpec) and registration.spec.base:
+        return registration.version, registry().find(kind, registration.spec.base).version
+    return (registration.version,)
 
 
 def _is_comparable(kind: str, stored: Fingerprint, allows_upgrade: bool) -> bool:
+    """Return whether a stored fingerprint can be checked. With ``allows_upgrade``, a new plugin version is exempt."""
     try:
         versions = _list_versions(kind, stored.name)
-    except MedvidError:  # it is neither brought nor installed
+    except MedvidError:  # the component is neither registered nor installed
         return False
     is_same_version = stored.versions in (versions, drop_local_versions(versions))  # the latter in a published file
-    return stored.probes == PROBES and (is_same_version or not allows_upgrade)
+    return stored.probes == PROBE_VERSION and (is_same_version or not allows_upgrade)
 
 
 def is_present(kind: str, name: str) -> bool:
-    """Whether a plugin offers a component, or the running call has brought it. A spec alone may outlive its object."""
-    short = normalise(name.rpartition("/")[2])
-    return short in get_brought_names(kind) or short in registry().names(kind)
+    """Return whether a component is installed, or registered by the current call. A spec can outlive its object."""
+    short_name = normalise(name.rpartition("/")[2])
+    return short_name in get_brought_names(kind) or short_name in registry().names(kind)
 
 
 def _identify_machine() -> str:
@@ -357,10 +376,13 @@ def _identify_machine() -> str:
 
 
 def _compare(kind: str, stored: Fingerprint, probe: Probe, must_run: bool = False) -> list[CodeChange]:
-    """Return the change, if any. With ``must_run``, it is one too if the code has begun or ceased to fail here."""
-    current = run_probe(probe)
-    aspect = find_differing_aspect(stored.sketches, current)
-    is_like_before = bool(list_computed(current)) == bool(list_computed(stored.sketches))
-    if must_run and not aspect and not is_like_before and stored.machine == _identify_machine():
-        aspect = VALUES if list_computed(current) else FAILURE
+    """Run a probe, and return its difference from the stored fingerprint as a list of at most one change.
+
+    With ``must_run``, it also counts as a change if the code has started or stopped failing on the same machine.
+    """
+    current_sketches = run_probe(probe)
+    aspect = find_differing_aspect(stored.sketches, current_sketches)
+    runs_as_before = bool(list_computed_results(current_sketches)) == bool(list_computed_results(stored.sketches))
+    if must_run and not aspect and not runs_as_before and stored.machine == _identify_machine():
+        aspect = VALUES if list_computed_results(current_sketches) else FAILURE
     return [CodeChange(kind, stored.name, aspect)] if aspect else []

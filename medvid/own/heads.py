@@ -1,7 +1,7 @@
-"""Refuse a network with a head that its loss does not train.
+"""Check, before training, that the loss sends a gradient to every head of the network.
 
-A *head* is an entry of what the network returns in training, with those learning parameters behind it that the loss
-does not reach by another way. So frozen layers, and layers that a batch does not run, belong to no head.
+A *head* is an entry of the network's output in training mode, together with the trainable parameters that only this
+entry depends on. Frozen layers, and layers that a batch does not run, belong to no head.
 """
 
 import fnmatch
@@ -34,94 +34,107 @@ from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec, Settings
 
 
-def require_trained_heads(composed: ResolvedConfig, network: nn.Module, loss: Loss, loaded: Collection[str]) -> None:
-    """Refuse a new run that would leave a head as it was initialised.
+def require_trained_heads(
+    resolved: ResolvedConfig, network: nn.Module, loss: Loss, loaded_names: Collection[str]
+) -> None:
+    """Reject a new run that would leave a head at its initial weights.
 
     Args:
-        composed: the settings of the run.
-        network: with its frozen layers.
-        loss: as built for the run.
-        loaded: the names of the weights that come from a file. A head of these can predict without being trained.
+        resolved: the settings of the run.
+        network: the network, with its layers already frozen.
+        loss: the loss, as built for the run.
+        loaded_names: the names of the weights loaded from a file. A pretrained head can predict without training.
 
     Raises:
-        ConfigError: it names the head, and settings that work.
+        ConfigError: a head is not trained. The message names it, and settings that work.
     """
     outputs = describe(network).outputs
-    if not needs_trial(composed, outputs):
+    if not needs_trial(resolved, outputs):
         return
     former_names = get_changes(network).former_names
-    for key, names in find_untrained_heads(network, loss, composed.loss.streams).items():
-        if fresh := [name for name in names if name not in loaded and former_names.get(name) not in loaded]:
-            raise ConfigError(_describe_refusal(composed, outputs, key, fresh))
+    for key, names in find_untrained_heads(network, loss, resolved.loss.streams).items():
+        random_names = [
+            name for name in names if name not in loaded_names and former_names.get(name) not in loaded_names
+        ]
+        if random_names:
+            raise ConfigError(_describe_untrained_head(resolved, outputs, key, random_names))
 
 
-def needs_trial(composed: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> bool:
-    """Whether a head may go untrained. medvid's own networks declare their heads, and its losses read all outputs."""
-    if composed.config.train.max_steps == 0 or composed.joins_earlier_runs:
+def needs_trial(resolved: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> bool:
+    """Return whether a head may go untrained. Built-in models declare their heads; built-in losses read all outputs."""
+    if resolved.config.train.max_steps == 0 or resolved.joins_earlier_runs:
         return False
-    if is_editable("model", composed.config.model.name):
+    if is_editable("model", resolved.config.model.name):
         return True
-    values = composed.settings.items()
-    heads = [head for head in composed.model.heads if not (head.without and head.without.items() <= values)]
-    terms = select_active_terms(composed.loss_terms)
+    settings = resolved.settings.items()
+    heads = [head for head in resolved.model.heads if not (head.without and head.without.items() <= settings)]
+    terms = select_active_terms(resolved.loss_terms)
     if not all(is_trained_as_declared(registry(), head, terms) for head in heads):
         return True
     return len(outputs) > 1 and any(is_editable("loss", term.name) for term in terms)
 
 
 def find_untrained_heads(network: nn.Module, loss: Loss, streams: tuple[str, ...] = ()) -> dict[str, list[str]]:
-    """Return the names of the parameters of each head that the loss reaches at no step, by the key of its output.
+    """Return the names of the parameters that get no gradient from the loss at any step, by the key of their output.
 
-    Copies are tried on made-up clips, in which every output has labels. If they cannot be, there is no such evidence.
+    Copies of the network and the loss are run on synthetic clips in which every output has labels. If that fails, the
+    result is empty.
     """
-    # No trial calls after_step. With it, a loss may begin to read any head, and a network to use its further ones.
+    # Test runs never call after_step, in which a loss may start reading any head, or a network using its extra heads.
     if any(find_methods(inspect.unwrap(term)).after_step for term in split_loss(loss)):
         return {}
-    may_rewire = find_methods(network.network if isinstance(network, OwnNetwork) else network).after_step is not None
-    predicted = [output.name for output in describe(network).outputs]
+    user_network = network.network if isinstance(network, OwnNetwork) else network
+    may_rewire = find_methods(user_network).after_step is not None
+    predicted_names = [output.name for output in describe(network).outputs]
     with isolate(), torch.enable_grad(), suppress(Exception):  # a real fault shows in the first step
         trial_loss = copy_loss(loss)
-        behind: dict[str, set[str]] = {}
-        reached: set[str] = set()
-        for copied, outputs, batch in run_training_steps(network, trial_loss, streams):
-            names: dict[Tensor, str] = {weight: name for name, weight in copied.named_parameters()}
-            reached |= _name_parameters(trial_loss(outputs, cast(Batch, batch)), names)
+        parameters_by_output: dict[str, set[str]] = {}
+        trained_names: set[str] = set()
+        for network_copy, outputs, batch in run_training_steps(network, trial_loss, streams):
+            names: dict[Tensor, str] = {weight: name for name, weight in network_copy.named_parameters()}
+            trained_names |= _find_parameter_names(trial_loss(outputs, cast(Batch, batch)), names)
             for key, value in outputs.items():
-                if key in predicted or not may_rewire:
-                    behind.setdefault(key, set()).update(_name_parameters(value, names))
-        if not reached:  # such a loss has a refusal of its own
+                if key in predicted_names or not may_rewire:
+                    parameters_by_output.setdefault(key, set()).update(_find_parameter_names(value, names))
+        if not trained_names:  # a loss without any gradient is rejected elsewhere
             return {}
-        if isinstance(network, OwnNetwork):  # further forms of the answer come with a library's network, and go unused
-            reached |= behind.get(AUXILIARY, set())
-        return {key: sorted(own - reached) for key, own in behind.items() if own - reached}
+        if isinstance(network, OwnNetwork):  # library networks often have auxiliary heads, which may go unused
+            trained_names |= parameters_by_output.get(AUXILIARY, set())
+        return {
+            key: sorted(head_names - trained_names)
+            for key, head_names in parameters_by_output.items()
+            if head_names - trained_names
+        }
     return {}
 
 
-def _name_parameters(result: Any, names: Mapping[Tensor, str]) -> set[str]:
-    """Return the names of the learning parameters from which the tensors in a result were computed."""
+def _find_parameter_names(result: Any, names: Mapping[Tensor, str]) -> set[str]:
+    """Return the names of the trainable parameters that the tensors in a result depend on."""
     tensors = [leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)]
     return {names[leaf] for tensor in tensors for leaf in find_leaves(tensor) if leaf in names}
 
 
-def _describe_refusal(composed: ResolvedConfig, outputs: tuple[OutputSpec, ...], key: str, names: list[str]) -> str:
-    declared = next((head for head in composed.model.heads if fnmatch.fnmatchcase(key, head.output)), None)
-    others = [output.name for output in outputs if output.name != key]
-    if declared:
-        choices = filter(None, (declared.without, *declared.trained_by[:1]))
-        advice = f"Set {', or '.join(map(_spell, choices))}."
-    elif 0 < len(others) < len(outputs):
-        advice = f"Set {quoted_setting('outputs', others)}, or add the term auto to the loss."
+def _describe_untrained_head(
+    resolved: ResolvedConfig, outputs: tuple[OutputSpec, ...], key: str, names: list[str]
+) -> str:
+    declared_head = next((head for head in resolved.model.heads if fnmatch.fnmatchcase(key, head.output)), None)
+    other_outputs = [output.name for output in outputs if output.name != key]
+    if declared_head:
+        choices = filter(None, (declared_head.without, *declared_head.trained_by[:1]))
+        advice = f"Set {', or '.join(map(_format_settings, choices))}."
+    elif 0 < len(other_outputs) < len(outputs):
+        advice = f"Set {quoted_setting('outputs', other_outputs)}, or add the term auto to the loss."
     else:
         advice = (
             f"Read outputs[{key!r}] in a loss of (outputs, batch), or build the network without that head. To keep it "
             "as it is, call .requires_grad_(False) on it."
         )
-    subject = f"the {declared.name}" if declared else f"the head {key!r}"
+    subject = f"the {declared_head.name}" if declared_head else f"the head {key!r}"
     return (
-        f"The loss {composed.config.loss.name} does not train {subject} of {composed.model.name}, so it would keep its "
+        f"The loss {resolved.config.loss.name} does not train {subject} of {resolved.model.name}, so it would keep its "
         f"initial weights ({few(names)}). {advice}"
     )
 
 
-def _spell(settings: Settings) -> str:
+def _format_settings(settings: Settings) -> str:
     return " ".join(quoted_setting(key, value) for key, value in settings.items())

@@ -1,4 +1,4 @@
-"""Let networks for pictures and for volumes take medvid's videos, [B,T,C,H,W]."""
+"""Wrappers that apply 2D and 3D networks to medvid's video tensors, [B,T,C,H,W]."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -6,11 +6,11 @@ from typing import Any
 from torch import Tensor, nn
 
 MAIN_KEYS = ("out", "logits")
-"""Where the networks of torchvision and transformers put their answer."""
+"""The keys under which the networks of torchvision and transformers return their main output."""
 
 
 class FrameByFrame(nn.Module):
-    """Apply a network for pictures [N,C,H,W] to every frame. An answer for a whole clip is the mean over its frames."""
+    """Apply a 2D network, which takes [N,C,H,W], to every frame. A clip-level prediction is the mean over frames."""
 
     def __init__(self, network: nn.Module) -> None:
         super().__init__()
@@ -18,7 +18,8 @@ class FrameByFrame(nn.Module):
 
     def forward(self, video: Tensor) -> Any:
         """Return the network's output, or its dict of outputs, with the axes [B,T,…]."""
-        return _map_tensors(lambda x: x.reshape(*video.shape[:2], *x.shape[1:]), self.network(video.flatten(0, 1)))
+        frame_outputs = self.network(video.flatten(0, 1))
+        return _map_tensors(lambda output: output.reshape(*video.shape[:2], *output.shape[1:]), frame_outputs)
 
 
 class AsVolume(nn.Module):
@@ -39,18 +40,22 @@ def _put_frames_first(output: Tensor) -> Tensor:
     return output.transpose(1, 2) if output.ndim > 2 else output
 
 
-def unpack_result(returned: Any) -> Any:
-    """Return a named tuple or another object that holds ``out`` or ``logits`` as a dict; anything else as it is."""
-    if isinstance(returned, Tensor | Mapping) or not any(hasattr(returned, key) for key in MAIN_KEYS):
-        return returned
-    return returned._asdict() if hasattr(returned, "_asdict") else vars(returned)
+def unpack_result(result: Any) -> Any:
+    """Convert a named tuple or other object with ``out`` or ``logits`` to a dict. Return anything else unchanged."""
+    if isinstance(result, Tensor | Mapping) or not any(hasattr(result, key) for key in MAIN_KEYS):
+        return result
+    return result._asdict() if hasattr(result, "_asdict") else vars(result)
 
 
-def _map_tensors(change: Callable[[Tensor], Tensor], returned: Any) -> Any:
+def _map_tensors(function: Callable[[Tensor], Tensor], result: Any) -> Any:
+    """Apply a function to every non-scalar tensor in a network's result."""
+
     def visit(value: Any) -> Any:
         if isinstance(value, Mapping):
-            return {name: visit(each) for name, each in value.items()}
-        return change(value) if isinstance(value, Tensor) and value.ndim else value
+            return {name: visit(item) for name, item in value.items()}
+        return function(value) if isinstance(value, Tensor) and value.ndim else value
 
-    returned = unpack_result(returned)
-    return [visit(each) for each in returned] if isinstance(returned, list | tuple) else visit(returned)
+    result = unpack_result(result)
+    if isinstance(result, list | tuple):
+        return [visit(item) for item in result]
+    return visit(result)

@@ -1,4 +1,4 @@
-"""A weighted sum of losses, which is one more `Loss`."""
+"""A weighted sum of losses, which itself implements `Loss`."""
 
 import inspect
 from collections.abc import Mapping, Sequence
@@ -17,43 +17,45 @@ from medvid_core.specs import OutputSpec
 
 
 class LossSum(nn.Module):
-    """Returns the parts of all its terms, each with its own count, so the sum is exact however a batch is divided.
+    """A weighted sum of loss terms, each of which may have several components.
 
-    A part is called ``LABEL/PART``, or ``LABEL`` if it is named after its loss. Terms that are modules are submodules.
+    Every component keeps its own sum and count, so the total is exact however a batch is divided into micro-batches.
+    A component is named ``LABEL/COMPONENT``, or ``LABEL`` if it is named after its loss. Terms that are modules become
+    submodules.
     """
 
     def __init__(self, terms: Sequence[tuple[LossTerm, Loss]]) -> None:
         super().__init__()
         self.terms = tuple(terms)
-        bare_losses = [inspect.unwrap(loss) for _, loss in terms]
-        self.term_modules = nn.ModuleList(bare for bare in bare_losses if isinstance(bare, nn.Module))
+        unwrapped_losses = [inspect.unwrap(loss) for _, loss in terms]
+        self.term_modules = nn.ModuleList(loss for loss in unwrapped_losses if isinstance(loss, nn.Module))
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return the counts of the parts of all terms."""
+        """Return the count of each component of each term."""
         counts: dict[str, Tensor] = {}
         for term, loss in self.terms:
-            returned = mapping_of(
+            term_counts = mapping_of(
                 loss.counts(batch), f"counts(batch) of the loss {term.name!r}", "a count of each part"
             )
-            counts |= {_name_part(term, part): count for part, count in returned.items()}
+            counts |= {_name_component(term, component): count for component, count in term_counts.items()}
         return counts
 
     def forward(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
-        """Return their sums, multiplied by the weights of the terms."""
+        """Return the sum of each component, multiplied by the weight of its term."""
         sums: dict[str, Tensor] = {}
         for term, loss in self.terms:
-            returned = mapping_of(loss(outputs, batch), f"The loss {term.name!r}", "the sum of each part")
-            sums |= {_name_part(term, part): term.weight * value for part, value in returned.items()}
+            term_sums = mapping_of(loss(outputs, batch), f"The loss {term.name!r}", "the sum of each part")
+            sums |= {_name_component(term, component): term.weight * value for component, value in term_sums.items()}
         return sums
 
     def check_training(self, model: nn.Module, cases: Sequence[Case]) -> list[str]:
-        """Let each term refuse the network or the cases, and return the notes of all; see `ChecksTraining`."""
-        checking = [loss for _, loss in self.terms if isinstance(loss, ChecksTraining)]
-        return list(dict.fromkeys(note for loss in checking for note in loss.check_training(model, cases)))
+        """Let each term check the network and the cases, and return all warnings; see `ChecksTraining`."""
+        checkable_losses = [loss for _, loss in self.terms if isinstance(loss, ChecksTraining)]
+        return list(dict.fromkeys(note for loss in checkable_losses for note in loss.check_training(model, cases)))
 
 
 class _StagedLossSum(LossSum):
-    """A sum of which a term is told about each step. Only such a loss may change which of its parameters learn."""
+    """A sum with a term that has ``before_step`` or ``after_step``. Only such a loss may freeze or unfreeze weights."""
 
     def before_step(self, finished: int, steps: int) -> None:
         for _, loss in self.terms:
@@ -64,8 +66,8 @@ class _StagedLossSum(LossSum):
             find_methods(inspect.unwrap(loss)).report_step(finished)
 
 
-def _name_part(term: LossTerm, part: str) -> str:
-    return term.label if normalise(part) == normalise(term.spec.name) else f"{term.label}/{part}"
+def _name_component(term: LossTerm, component: str) -> str:
+    return term.label if normalise(component) == normalise(term.spec.name) else f"{term.label}/{component}"
 
 
 def build_loss_sum(config: LossSumConfig, outputs: tuple[OutputSpec, ...]) -> LossSum:
@@ -87,12 +89,12 @@ def split_loss(loss: Loss) -> list[Loss]:
 
 
 def list_functions(loss: Loss) -> list[FunctionLoss]:
-    """Return those terms of a loss that a program has brought as functions."""
+    """Return the terms of a loss that wrap a user's function."""
     return [term for term in split_loss(loss) if isinstance(term, FunctionLoss)]
 
 
 def is_divisible(loss: Loss, batch: Batch, batch_size: int) -> bool:
-    """Whether micro-batches add up to the loss of the whole batch; see `FunctionLoss.is_divisible`."""
+    """Return whether micro-batches add up to the loss of the whole batch; see `FunctionLoss.is_divisible`."""
     return all(function.is_divisible(batch, batch_size) for function in list_functions(loss))
 
 

@@ -1,4 +1,9 @@
-"""Find how a metric takes its arguments and which way it points, by scoring a perfect answer against poor ones."""
+"""Infer a metric function's calling convention, and whether higher is better.
+
+Libraries disagree on what a metric takes: probabilities or classes, one mask or a batch, tensors or arrays. Each format
+is tried on synthetic data, and one is chosen in which a perfect prediction scores differently from poor ones. In this
+module, ``true`` is the ground truth, ``perfect`` its exact prediction, and ``poor`` a list of wrong predictions.
+"""
 
 import copy
 import functools
@@ -15,7 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.own.conventions import is_from, list_arguments, takes_truth_first, unwrap_partial
+from medvid.own.conventions import is_from_library, list_arguments, takes_truth_first, unwrap_partial
 from medvid.own.loss_forms import encode_one_hot
 from medvid.own.probing import leave_no_trace
 from medvid_core.errors import ConfigError
@@ -23,40 +28,44 @@ from medvid_core.metrics.base import to_classes
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
-type Form = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
-"""Makes a metric's arguments from probabilities or numbers ([N,K], or [K,H,W] for a mask) and from the truth."""
+type ArgumentFormat = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
+"""Converts predictions (probabilities or numbers; [N,K], or [K,H,W] for a mask) and targets to a metric's arguments."""
 
-_ROUNDING = 1e-4
+_ROUNDING_TOLERANCE = 1e-4
 
-_SMOOTHING = 0.02
+_SMOOTHING_TOLERANCE = 0.02
 """How far a smoothing term may move a measure of overlap, as a fraction of its scale."""
 
 _BAR_LENGTH = 24
-"""Of the structures in the made-up masks, in pixels."""
+"""The length of the structures in the synthetic masks, in pixels."""
 
-_CERTAIN = 20.0
+_SATURATED_LOGIT = 20.0
 """A logit whose probability is 1 in float32."""
 
-_SCORES = "score|prob"
-"""Found in the name of an argument that takes probabilities."""
+_SCORE_ARGUMENT_PATTERN = "score|prob"
+"""Matches the name of an argument that takes probabilities."""
 
 
 @dataclass(frozen=True)
-class _Reading:
-    """One way to call a metric.
+class _Convention:
+    """One way to call a metric function.
 
     Attributes:
-        verdicts: whether a perfect answer has scored higher than the poor ones that it was told from.
+        function: the metric.
+        form: converts predictions and targets to its arguments.
+        takes_arrays: whether it gets NumPy arrays instead of tensors.
+        directions: for each poor prediction that scored differently, whether the perfect one scored higher. It is
+            empty if the metric could not distinguish them.
     """
 
     function: Any
-    form: Form
+    form: ArgumentFormat
     takes_arrays: bool
-    verdicts: frozenset[bool] = frozenset()
+    directions: frozenset[bool] = frozenset()
 
     @property
     def higher_is_better(self) -> bool | None:
-        return next(iter(self.verdicts)) if len(self.verdicts) == 1 else None
+        return next(iter(self.directions)) if len(self.directions) == 1 else None
 
     @functools.cached_property
     def _is_truth_first(self) -> bool:
@@ -65,407 +74,452 @@ class _Reading:
     def score(self, predicted: Tensor, true: Tensor) -> float:
         arguments: list[Any] = list(self.form(predicted.clone(), true.clone()))
         if self.takes_arrays:
-            arguments = [each.numpy() for each in arguments]
+            arguments = [argument.numpy() for argument in arguments]
         if self._is_truth_first:
             arguments.reverse()
-        value = _call_monai(self.function, arguments) if is_from("monai", self.function) else self.function(*arguments)
+        value = (
+            _call_monai(self.function, arguments)
+            if is_from_library("monai", self.function)
+            else self.function(*arguments)
+        )
         try:
             return float(value)
         except TypeError, ValueError, RuntimeError:
             raise ConfigError(f"A metric must return one number, not this {type(value).__name__}.") from None
 
     def try_to_score(self, predicted: Tensor, true: Tensor) -> float:
-        with suppress(Exception):  # an extreme answer may make it divide by zero
+        with suppress(Exception):  # an extreme prediction may cause a division by zero
             return self.score(predicted, true)
         return math.nan
 
 
 class MetricCall:
-    """A metric function with the form of arguments that suits it.
+    """A metric function together with the argument format that suits it.
 
     Attributes:
-        higher_is_better: None if the made-up answers do not tell.
+        higher_is_better: the metric's direction, or None if the synthetic predictions do not reveal it.
         rewards_misses: whether it scores an empty mask like a perfect one.
-        takes_decisions: whether it is given predicted classes, and not probabilities.
-        failure: the function's error, if it could score them in no form.
+        takes_decisions: whether it receives predicted classes instead of probabilities.
+        failure: the function's error, if it could not score the synthetic predictions in any format.
 
     Raises:
-        ConfigError: the function can be read in ways that disagree, or scores a perfect mask wrongly.
+        ConfigError: several formats work but disagree, or the function scores a perfect mask wrongly.
     """
 
     def __init__(self, function: Any, output: OutputSpec) -> None:
         self.function = function
-        self.classes = max(2, len(output.classes))
-        self.is_mask, self.rewards_misses = task_of(output).belongs_to == "pixel", False
-        self._exchanges_classes = _needs_other_order(function, output)
-        forms = _list_mask_forms(function) if self.is_mask else _list_answer_forms(function, output)
-        true, perfect, poor = _make_up_masks(output) if self.is_mask else _make_up_answers(output)
+        self.num_classes = max(2, len(output.classes))
+        self.is_mask = task_of(output).belongs_to == "pixel"
+        self.rewards_misses = False
+        self._swaps_classes = _needs_swapped_classes(function, output)
+        forms = _list_mask_forms(function) if self.is_mask else _list_prediction_forms(function, output)
+        true, perfect, poor = _make_synthetic_masks(output) if self.is_mask else _make_synthetic_predictions(output)
         with leave_no_trace():
-            readings, self.failure = _find_readings(function, forms, true, perfect, poor)
-            is_of_library = any(is_from(library, function) for library in ("sklearn", "monai", "torchmetrics"))
-            if self.is_mask and not is_of_library and (of_logits := _read_as_logits(function, readings, output)):
-                self.reading = of_logits
+            conventions, self.failure = _find_conventions(function, forms, true, perfect, poor)
+            is_known_library = any(is_from_library(name, function) for name in ("sklearn", "monai", "torchmetrics"))
+            logit_convention = None
+            if self.is_mask and not is_known_library:
+                logit_convention = _find_logit_convention(function, conventions, output)
+            if logit_convention:
+                self.convention = logit_convention
                 self.failure = None
-            elif not readings:
-                self.reading = _Reading(function, forms[0], is_from("sklearn", function))
-            elif is_of_library:
-                self.reading = readings[0]
+            elif not conventions:
+                self.convention = _Convention(function, forms[0], is_from_library("sklearn", function))
+            elif is_known_library:
+                self.convention = conventions[0]
             elif self.is_mask:
-                self.reading = _choose_mask_reading(readings, true, perfect, poor)
-                _refuse_binary_overlap(self.reading, true, perfect)
+                self.convention = _choose_mask_convention(conventions, true, perfect, poor)
+                _reject_binary_only_overlap(self.convention, true, perfect)
             else:
-                readings = _drop_broadcasting(readings, true, poor[0])
-                self.reading = _choose_answer_reading(readings, forms[0], true, perfect)
-            self.higher_is_better = self.reading.higher_is_better
-            self.takes_decisions = not self.reading.form(perfect, true)[0].is_floating_point()
+                conventions = _drop_broadcasting(conventions, true, poor[0])
+                self.convention = _choose_prediction_convention(conventions, forms[0], true, perfect)
+            self.higher_is_better = self.convention.higher_is_better
+            converted_prediction, _ = self.convention.form(perfect, true)
+            self.takes_decisions = not converted_prediction.is_floating_point()
             if self.is_mask and self.higher_is_better is not None:
-                best, empty, _ = _score_known_masks(self.reading, true, perfect)
-                self.rewards_misses = empty == best
+                perfect_value, empty_value, _ = _score_reference_masks(self.convention, true, perfect)
+                self.rewards_misses = empty_value == perfect_value
 
     def __call__(self, predicted: Tensor, true: Tensor) -> float:
-        """Return the metric's value; see `Form`. It is NaN if the function fails for lack of a class."""
-        if self._exchanges_classes:
+        """Return the metric's value; see `ArgumentFormat`. NaN if the function fails because a class is absent."""
+        if self._swaps_classes:
             predicted = predicted.flip(-1)
             true = 1 - true
         try:
-            return self.reading.score(predicted, true)
+            return self.convention.score(predicted, true)
         except ValueError, RuntimeError, IndexError, ZeroDivisionError:
-            labels = [true, to_classes(predicted[None])] if self.is_mask else [true]
-            has_all_classes = all(len(set(each.flatten().tolist())) >= self.classes for each in labels)
+            label_sets = [true, to_classes(predicted[None])] if self.is_mask else [true]
+            has_all_classes = all(len(set(labels.flatten().tolist())) >= self.num_classes for labels in label_sets)
             if self.failure or true.is_floating_point() or has_all_classes:
                 raise
             return math.nan
 
 
-def _find_readings(
-    function: Any, forms: list[Form], true: Tensor, perfect: Tensor, poor: list[Tensor]
-) -> tuple[list[_Reading], Exception | None]:
-    """Return the forms in which a function tells a perfect answer from a poor one, and the first if it works.
+def _find_conventions(
+    function: Any, forms: list[ArgumentFormat], true: Tensor, perfect: Tensor, poor: list[Tensor]
+) -> tuple[list[_Convention], Exception | None]:
+    """Return the conventions in which a function distinguishes a perfect prediction from a poor one.
 
-    If there are none, its error comes with them.
+    The first format, which is the documented one, is included whenever it runs. The second result is the function's
+    error if no convention works, and otherwise None.
     """
-    is_sklearn = is_from("sklearn", function)
-    readings: dict[Form, _Reading] = {}
+    is_sklearn = is_from_library("sklearn", function)
+    conventions: dict[ArgumentFormat, _Convention] = {}
     errors = []
-    for form, takes_arrays in itertools.product(forms, [True] if is_sklearn else [False, True]):
-        if form in readings:
+    array_options = [True] if is_sklearn else [False, True]
+    for form, takes_arrays in itertools.product(forms, array_options):
+        if form in conventions:
             continue
-        reading = _Reading(function, form, takes_arrays)
+        convention = _Convention(function, form, takes_arrays)
         try:
-            values = [reading.score(poor[0], true)]
-        except Exception as error:  # libraries refuse a shape with any kind of error
+            values = [convention.score(poor[0], true)]
+        except Exception as error:  # libraries reject a shape with any kind of error
             errors.append(error)
             continue
-        best = reading.try_to_score(perfect, true)
-        values += [reading.try_to_score(answer, true) for answer in poor[1:]]
-        verdicts = frozenset(best > value for value in values if abs(best - value) > 0)
-        if verdicts or (form is forms[0] and not math.isnan(values[0]) and not is_from("monai", function)):
-            readings[form] = replace(reading, verdicts=verdicts)
-    if errors and not readings:
-        # The errors of the last forms say more: scikit-learn names a missing option once the shapes are right.
+        best = convention.try_to_score(perfect, true)
+        values += [convention.try_to_score(prediction, true) for prediction in poor[1:]]
+        directions = frozenset(best > value for value in values if abs(best - value) > 0)
+        if directions or (form is forms[0] and not math.isnan(values[0]) and not is_from_library("monai", function)):
+            conventions[form] = replace(convention, directions=directions)
+    if errors and not conventions:
+        # scikit-learn's last error is the most useful: it names a missing option once the shapes are right.
         return [], errors[-1 if is_sklearn else 0]
-    return list(readings.values()), None
+    return list(conventions.values()), None
 
 
-def _read_as_logits(function: Any, readings: list[_Reading], output: OutputSpec) -> _Reading | None:
-    """Return the reading of a metric that applies its own sigmoid, softmax or argmax; None if it is no such metric.
+def _find_logit_convention(function: Any, conventions: list[_Convention], output: OutputSpec) -> _Convention | None:
+    """Return the convention of a metric that applies its own sigmoid, softmax or argmax, or None for any other metric.
 
-    That is one which reaches the end of its scale for a perfect mask only if it is given logits.
+    Such a metric reaches its ideal value (0, 1 or 100) for a perfect mask only if it receives logits.
     """
-    true, perfect, poor = _make_up_masks(output)
+    true, perfect, poor = _make_synthetic_masks(output)
 
-    def is_exact(reading: _Reading) -> bool:
-        ends = {True: (1, 100), False: (0,), None: ()}[reading.higher_is_better]
-        best = reading.try_to_score(perfect, true)
-        return any(abs(best - end) < _SMOOTHING * max(1, end) for end in ends)
+    def is_exact(convention: _Convention) -> bool:
+        ideal_values = {True: (1, 100), False: (0,), None: ()}[convention.higher_is_better]
+        best = convention.try_to_score(perfect, true)
+        return any(abs(best - ideal) < _SMOOTHING_TOLERANCE * max(1, ideal) for ideal in ideal_values)
 
-    if any(map(is_exact, readings)):
+    if any(map(is_exact, conventions)):
         return None
-    takes_masks = any(reading.form is _give_classes and _treats_axes_alike(reading, true, poor) for reading in readings)
-    forms: list[Form] = [_give_logits_and_stack, _give_logits_and_mask, _give_logits_and_channels]
-    for reading in _find_readings(function, forms, true, perfect, poor)[0]:
-        is_plausible = is_exact(reading) and _treats_axes_alike(reading, true, poor)
-        if is_plausible and (not takes_masks or _gives_known_answers(reading, true, perfect)):
-            return reading
+    takes_masks = any(
+        convention.form is _as_label_maps and _is_transpose_invariant(convention, true, poor)
+        for convention in conventions
+    )
+    forms: list[ArgumentFormat] = [
+        _as_logits_and_label_map_batch,
+        _as_logits_and_label_map,
+        _as_logits_and_one_hot_batch,
+    ]
+    logit_conventions, _ = _find_conventions(function, forms, true, perfect, poor)
+    for convention in logit_conventions:
+        is_plausible = is_exact(convention) and _is_transpose_invariant(convention, true, poor)
+        if is_plausible and (not takes_masks or _is_overlap_measure(convention, true, perfect)):
+            return convention
     return None
 
 
-def _choose_mask_reading(readings: list[_Reading], true: Tensor, perfect: Tensor, poor: list[Tensor]) -> _Reading:
-    """Return the first reading, unless that takes an axis of the image for the batch or the channels."""
-    first = readings[0]
-    of_images = [reading for reading in readings if reading.verdicts and _treats_axes_alike(reading, true, poor)]
-    if of_images and of_images[0] is first:
+def _choose_mask_convention(
+    conventions: list[_Convention], true: Tensor, perfect: Tensor, poor: list[Tensor]
+) -> _Convention:
+    """Return the first convention, unless the metric then mistakes an image axis for the batch or channel axis."""
+    first = conventions[0]
+    image_conventions = [
+        convention
+        for convention in conventions
+        if convention.directions and _is_transpose_invariant(convention, true, poor)
+    ]
+    if image_conventions and image_conventions[0] is first:
         return first
-    for_batches = [reading for reading in of_images if _is_for_batches(reading, true, poor)]
-    for reading in for_batches if first.verdicts else of_images:
-        if _gives_known_answers(reading, true, perfect):
-            return reading
-    if first.form is not _give_classes:
-        return for_batches[0] if for_batches else first
-    if first.verdicts and any(reading.form is _give_stack for reading in for_batches):
+    batch_conventions = [convention for convention in image_conventions if _is_for_batches(convention, true, poor)]
+    alternatives = batch_conventions if first.directions else image_conventions
+    for convention in alternatives:
+        if _is_overlap_measure(convention, true, perfect):
+            return convention
+    if first.form is not _as_label_maps:
+        return batch_conventions[0] if batch_conventions else first
+    if first.directions and any(convention.form is _as_label_map_batch for convention in batch_conventions):
         raise ConfigError(
-            f"Your metric {_name(first)} seems to be written for a batch of masks, but gets one mask [H,W], whose rows "
-            "it would score as images. Let it begin with `predicted, true = predicted[None], true[None]`. If you do "
-            "mean rows, count the axis from the end, as in `sum(-1)`."
+            f"Your metric {_quote_name(first)} seems to be written for a batch of masks, but gets one mask [H,W], "
+            "whose "
+            "rows it would score as images. Let it begin with `predicted, true = predicted[None], true[None]`. If you "
+            "do mean rows, count the axis from the end, as in `sum(-1)`."
         )
     return first
 
 
-def _refuse_binary_overlap(reading: _Reading, true: Tensor, perfect: Tensor) -> None:
-    """Refuse a measure of overlap that is right for one structure, if it takes further class numbers for weights."""
-    if len(perfect) <= 2 or reading.form is _give_channels:
+def _reject_binary_only_overlap(convention: _Convention, true: Tensor, perfect: Tensor) -> None:
+    """Reject an overlap measure that is written for binary masks, and would treat class indices above 1 as weights."""
+    if len(perfect) <= 2 or convention.form is _as_one_hot_batch:
         return
     binary_true = true * (true == 1)
     binary_perfect = encode_one_hot(binary_true[None], len(perfect))[0]
-    is_one_for_binary = abs(reading.try_to_score(binary_perfect, binary_true) - 1) < _SMOOTHING
+    is_one_for_binary = abs(convention.try_to_score(binary_perfect, binary_true) - 1) < _SMOOTHING_TOLERANCE
     second_perfect = encode_one_hot(2 * binary_true[None], len(perfect))[0]
-    is_weighted = reading.try_to_score(second_perfect, 2 * binary_true) > 1 + _SMOOTHING
-    if is_weighted and is_one_for_binary and _gives_known_answers(reading, binary_true, binary_perfect):
-        best = reading.try_to_score(perfect, true)
+    is_weighted = convention.try_to_score(second_perfect, 2 * binary_true) > 1 + _SMOOTHING_TOLERANCE
+    if is_weighted and is_one_for_binary and _is_overlap_measure(convention, binary_true, binary_perfect):
+        best = convention.try_to_score(perfect, true)
         raise ConfigError(
-            f"Your metric {_name(reading)} gives {best:.3g} for a perfect prediction, where 1 is due. It is written "
-            f"for masks of 0 and 1, but gets the class numbers 0 to {len(perfect) - 1}. Compute it for each class k, "
-            "on `predicted == k` and `true == k`."
+            f"Your metric {_quote_name(convention)} gives {best:.3g} for a perfect prediction, where 1 is due. It is "
+            f"written for masks of 0 and 1, but gets the class numbers 0 to {len(perfect) - 1}. Compute it for each "
+            "class k, on `predicted == k` and `true == k`."
         )
 
 
-def _treats_axes_alike(reading: _Reading, true: Tensor, poor: list[Tensor]) -> bool:
-    """Whether the values stay the same when rows and columns are swapped."""
-    values = [reading.try_to_score(answer, true) for answer in poor]
-    swapped = [reading.try_to_score(answer.mT.contiguous(), true.mT.contiguous()) for answer in poor]
-    return bool(np.allclose(values, swapped, rtol=_ROUNDING, equal_nan=True))
+def _is_transpose_invariant(convention: _Convention, true: Tensor, poor: list[Tensor]) -> bool:
+    """Return whether the values stay the same when rows and columns are swapped."""
+    values = [convention.try_to_score(prediction, true) for prediction in poor]
+    swapped = [convention.try_to_score(prediction.mT.contiguous(), true.mT.contiguous()) for prediction in poor]
+    return bool(np.allclose(values, swapped, rtol=_ROUNDING_TOLERANCE, equal_nan=True))
 
 
-def _is_for_batches(reading: _Reading, true: Tensor, poor: list[Tensor]) -> bool:
-    """Whether the function gives the mean or the sum of its values for a batch of masks in this form.
+def _is_for_batches(convention: _Convention, true: Tensor, poor: list[Tensor]) -> bool:
+    """Return whether the function gives the mean or the sum of its per-mask values for a batch in this format.
 
-    A function for columns adds up the masks of a batch instead, so that opposite mistakes cancel. If it only counts
-    pixels, they do not, but then it is a mean over the columns, which a wider background changes.
+    A function that is meant to reduce over an image's rows adds up the masks of a batch instead, so that opposite
+    mistakes cancel. If it only counts pixels they do not cancel, but its result is then a mean over the columns, which
+    changes when background is appended.
     """
-    if reading.form not in (_give_channels, _give_stack):
+    if convention.form not in (_as_one_hot_batch, _as_label_map_batch):
         return False
 
     def score(predicted: Tensor, true: Tensor) -> float:
-        return replace(reading, form=lambda predicted, true: (predicted, true)).try_to_score(predicted, true)
+        return replace(convention, form=lambda predicted, true: (predicted, true)).try_to_score(predicted, true)
 
-    pairs = [reading.form(answer, true) for answer in poor]
+    pairs = [convention.form(prediction, true) for prediction in poor]
     last_predicted, last_true = pairs[-1]
     pairs += [(last_true, last_predicted), (last_true, last_true)]
     total = sum(score(*pair) for pair in pairs)
     predictions, truths = (torch.cat(masks) for masks in zip(*pairs, strict=True))
-    together = score(predictions, truths)
-    if math.isclose(together, total / len(pairs), rel_tol=_ROUNDING):
+    batch_value = score(predictions, truths)
+    if math.isclose(batch_value, total / len(pairs), rel_tol=_ROUNDING_TOLERANCE):
         return True
     widened = (torch.cat([masks, masks[..., :1]], -1) for masks in (predictions, truths))
-    return all(math.isclose(value, total, rel_tol=_ROUNDING) for value in (together, score(*widened)))
+    return all(math.isclose(value, total, rel_tol=_ROUNDING_TOLERANCE) for value in (batch_value, score(*widened)))
 
 
-def _score_known_masks(reading: _Reading, true: Tensor, perfect: Tensor) -> list[float]:
-    """Return the values of a perfect mask, an empty one, and one that lies beside the truth."""
+def _score_reference_masks(convention: _Convention, true: Tensor, perfect: Tensor) -> list[float]:
+    """Return the values of a perfect mask, an empty mask, and a mask that does not overlap the ground truth."""
     empty = perfect[:, :1, :1].expand_as(perfect)
-    beside = perfect.roll(_BAR_LENGTH, -1)
-    return [reading.try_to_score(answer, true) for answer in (perfect, empty, beside)]
+    disjoint = perfect.roll(_BAR_LENGTH, -1)
+    return [convention.try_to_score(prediction, true) for prediction in (perfect, empty, disjoint)]
 
 
-def _gives_known_answers(reading: _Reading, true: Tensor, perfect: Tensor) -> bool:
-    """Whether it is a measure of overlap: empty and wrong masks are equally bad, and one end of its scale is 0."""
-    best, empty, wrong = _score_known_masks(reading, true, perfect)
-    tolerance = _SMOOTHING * abs(best - empty)
+def _is_overlap_measure(convention: _Convention, true: Tensor, perfect: Tensor) -> bool:
+    """Return whether the metric scores empty and disjoint masks alike, with 0 at one end of its scale, as Dice does."""
+    best, empty, wrong = _score_reference_masks(convention, true, perfect)
+    tolerance = _SMOOTHING_TOLERANCE * abs(best - empty)
     return abs(empty - wrong) < tolerance and min(abs(best), abs(empty)) < tolerance
 
 
-def _drop_broadcasting(readings: list[_Reading], true: Tensor, predicted: Tensor) -> list[_Reading]:
-    """Leave out the readings that compare each prediction with all labels, as [N] beside [N,1] does.
+def _drop_broadcasting(conventions: list[_Convention], true: Tensor, predicted: Tensor) -> list[_Convention]:
+    """Remove the conventions that broadcast each prediction against all labels, as shapes [N] and [N,1] do.
 
-    They give the same value if the predictions are shuffled. If all readings do, that is meant, as for a mean bias.
+    Their value does not change when the predictions are shuffled. If that holds for all conventions, it is intended,
+    as for a mean bias, and all are kept.
     """
 
-    def heeds_order(reading: _Reading) -> bool:
-        values = [reading.try_to_score(predicted.roll(shift, 0), true) for shift in range(4)]
-        return not np.allclose(values, values[0], rtol=_ROUNDING, atol=_ROUNDING, equal_nan=True)
+    def depends_on_order(convention: _Convention) -> bool:
+        values = [convention.try_to_score(predicted.roll(shift, 0), true) for shift in range(4)]
+        return not np.allclose(values, values[0], rtol=_ROUNDING_TOLERANCE, atol=_ROUNDING_TOLERANCE, equal_nan=True)
 
-    return list(filter(heeds_order, readings)) or readings
+    return list(filter(depends_on_order, conventions)) or conventions
 
 
-def _choose_answer_reading(readings: list[_Reading], documented: Form, true: Tensor, perfect: Tensor) -> _Reading:
-    """Return the documented reading, or else the first that tells answers apart, unless others disagree with it."""
-    telling = [reading for reading in readings if reading.verdicts]
-    if readings[0].form is documented:
-        # A constant may be meant, as for a mean confidence. It yields only to a known value for a perfect answer.
-        has_rival = any(reading.try_to_score(perfect, true) in (0, 1, 100) for reading in telling)
-        if readings[0].verdicts or not has_rival:
-            return readings[0]
-    chosen, *others = telling
+def _choose_prediction_convention(
+    conventions: list[_Convention], documented_form: ArgumentFormat, true: Tensor, perfect: Tensor
+) -> _Convention:
+    """Return the documented convention, or else the first that distinguishes predictions, unless others disagree."""
+    discriminating = [convention for convention in conventions if convention.directions]
+    if conventions[0].form is documented_form:
+        # A constant value may be intended, as for a mean confidence. Another convention replaces it only if that gives
+        # an ideal value for a perfect prediction.
+        has_rival = any(convention.try_to_score(perfect, true) in (0, 1, 100) for convention in discriminating)
+        if conventions[0].directions or not has_rival:
+            return conventions[0]
+    chosen, *others = discriminating
     names = [argument.name for argument in list_arguments(chosen.function)[:2]]
-    if any(re.search(_SCORES, name) for name in names):
+    if any(re.search(_SCORE_ARGUMENT_PATTERN, name) for name in names):
         return chosen
     best = chosen.try_to_score(perfect, true)
     for other in others:
         other_best = other.try_to_score(perfect, true)
-        if abs(best - other_best) > _ROUNDING:
+        if abs(best - other_best) > _ROUNDING_TOLERANCE:
             raise ConfigError(
-                f"Your metric {_name(chosen)} does not work with probabilities [N,K]. For a perfect prediction it "
-                f"gives {best:.3g} with the probability of the second class, and {other_best:.3g} with the predicted "
-                "class. Say which it means: let it begin with `predicted = predicted[:, 1]` or with "
+                f"Your metric {_quote_name(chosen)} does not work with probabilities [N,K]. For a perfect prediction "
+                f"it gives {best:.3g} with the probability of the second class, and {other_best:.3g} with the "
+                "predicted class. Say which it means: let it begin with `predicted = predicted[:, 1]` or with "
                 "`predicted = predicted.argmax(1)`."
             )
     return chosen
 
 
-def _name(reading: _Reading) -> str:
-    function = unwrap_partial(reading.function)
+def _quote_name(convention: _Convention) -> str:
+    function = unwrap_partial(convention.function)
     return repr(getattr(function, "__name__", type(function).__name__))
 
 
 def _call_monai(metric: Any, arguments: list[Tensor]) -> Any:
     """Return the value of a function or metric object of MONAI, as the mean over the classes where it is defined."""
-    if accumulates := hasattr(metric, "aggregate"):
+    is_cumulative = hasattr(metric, "aggregate")
+    if is_cumulative:
         metric = copy.copy(metric)
         metric.reset()
-    value = returned = metric(*arguments)
-    if accumulates and not (isinstance(returned, Tensor) and returned.isnan().any()):  # it would count NaN as 0
-        metric.get_buffer = lambda: returned  # the real method waits for all processes, which score other cases
+    batch_values = metric(*arguments)
+    value = batch_values
+    if is_cumulative and not (isinstance(batch_values, Tensor) and batch_values.isnan().any()):  # NaN would count as 0
+        metric.get_buffer = lambda: batch_values  # the real method waits for all processes, which score other cases
         value = metric.aggregate()
         value = value[0] if isinstance(value, list) and len(value) == 1 else value
         value = value[0] if getattr(metric, "get_not_nans", False) else value
     return value.double().nanmean() if isinstance(value, Tensor) else value
 
 
-def _needs_other_order(function: Any, output: OutputSpec) -> bool:
-    """Whether scikit-learn, which takes the second of two classes for positive, would take the healthy one."""
+def _needs_swapped_classes(function: Any, output: OutputSpec) -> bool:
+    """Return whether scikit-learn, for which the second of two classes is positive, would pick the healthy class."""
     task = task_of(output)
     names_classes = getattr(function, "keywords", {}).keys() & {"pos_label", "labels"}
-    is_ill_first = task.exclusive and len(output.classes) == 2 and task.list_findings(output) == output.classes[:1]
-    return is_ill_first and is_from("sklearn", function) and not names_classes
+    is_finding_first = task.exclusive and len(output.classes) == 2 and task.list_findings(output) == output.classes[:1]
+    return is_finding_first and is_from_library("sklearn", function) and not names_classes
 
 
 def _takes_scores(function: Any) -> bool:
-    """Whether a function with scikit-learn's order of arguments names its second one like ``y_score``."""
+    """Return whether a function has scikit-learn's argument order and a second argument named like ``y_score``."""
     names = [argument.name for argument in list_arguments(function)[1:2]]
-    return takes_truth_first(function) and any(re.search(_SCORES, name) for name in names)
+    return takes_truth_first(function) and any(re.search(_SCORE_ARGUMENT_PATTERN, name) for name in names)
 
 
 def _calls_sklearn(function: Any) -> bool:
-    if not inspect.isfunction(called := unwrap_partial(function)):
+    unwrapped = unwrap_partial(function)
+    if not inspect.isfunction(unwrapped):
         return False
-    used = inspect.getclosurevars(called)
+    variables = inspect.getclosurevars(unwrapped)
     return any(
-        each.__name__.startswith("sklearn") if inspect.ismodule(each) else is_from("sklearn", each)
-        for each in (called, *used.globals.values(), *used.nonlocals.values())
+        value.__name__.startswith("sklearn") if inspect.ismodule(value) else is_from_library("sklearn", value)
+        for value in (unwrapped, *variables.globals.values(), *variables.nonlocals.values())
     )
 
 
-def _give_classes(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+def _as_label_maps(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the predicted and true class indices, [H,W]."""
     return to_classes(probabilities[None])[0], true
 
 
-def _give_stack(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+def _as_label_map_batch(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the predicted and true class indices as a batch of one, [1,H,W]."""
     return to_classes(probabilities[None]), true[None]
 
 
-def _give_channels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
-    count = len(probabilities)
-    masks = torch.stack(_give_classes(probabilities, true))
-    channels = masks[:, None].float() if count == 1 else encode_one_hot(masks, count)
+def _as_one_hot_batch(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the predicted and true one-hot masks as a batch of one, [1,K,H,W]."""
+    num_classes = len(probabilities)
+    masks = torch.stack(_as_label_maps(probabilities, true))
+    channels = masks[:, None].float() if num_classes == 1 else encode_one_hot(masks, num_classes)
     return channels[:1], channels[1:]
 
 
-def _give_logits_and_mask(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+def _as_logits_and_label_map(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
     channels = encode_one_hot(to_classes(probabilities[None]), max(2, len(probabilities)))
-    return _CERTAIN * (2 * channels[0] - 1), true
+    return _SATURATED_LOGIT * (2 * channels[0] - 1), true
 
 
-def _give_logits_and_stack(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
-    logits, _ = _give_logits_and_mask(probabilities, true)
+def _as_logits_and_label_map_batch(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    logits, _ = _as_logits_and_label_map(probabilities, true)
     return logits[None], true[None]
 
 
-def _give_logits_and_channels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
-    predicted, true = _give_channels(probabilities, true)
-    return _CERTAIN * (2 * predicted - 1), true
+def _as_logits_and_one_hot_batch(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    predicted, true = _as_one_hot_batch(probabilities, true)
+    return _SATURATED_LOGIT * (2 * predicted - 1), true
 
 
-def _list_mask_forms(function: Any) -> list[Form]:
-    def give_pixels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+def _list_mask_forms(function: Any) -> list[ArgumentFormat]:
+    """List the argument formats to try for a segmentation metric, in order of preference."""
+
+    def as_flat_pixels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
         if _takes_scores(function):
             return probabilities.flatten(1).T.squeeze(1), true.flatten()
         return to_classes(probabilities[None]).flatten(), true.flatten()
 
-    def give_batch(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    def as_torchmetrics_batch(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
         if function.input_format == "index":
-            return _give_stack(probabilities, true)
-        predicted, true = _give_channels(probabilities, true)
+            return _as_label_map_batch(probabilities, true)
+        predicted, true = _as_one_hot_batch(probabilities, true)
         return predicted.long(), true.long()
 
-    if is_from("torchmetrics", function) and hasattr(function, "input_format"):  # it would take each row for a mask
-        return [give_batch]
-    if is_from("monai", function):
-        return [_give_channels]
-    if is_from("sklearn", function):  # it would read a mask as a table with a label in each column
-        return [give_pixels]
+    # With a single mask, such a metric would treat each row as a mask.
+    if is_from_library("torchmetrics", function) and hasattr(function, "input_format"):
+        return [as_torchmetrics_batch]
+    if is_from_library("monai", function):
+        return [_as_one_hot_batch]
+    if is_from_library("sklearn", function):  # it would read a mask as a table with a label in each column
+        return [as_flat_pixels]
     if takes_truth_first(function) and _calls_sklearn(function):
-        return [give_pixels, _give_classes]
-    return [_give_classes, give_pixels, _give_channels, _give_stack]
+        return [as_flat_pixels, _as_label_maps]
+    return [_as_label_maps, as_flat_pixels, _as_one_hot_batch, _as_label_map_batch]
 
 
-def _list_answer_forms(function: Any, output: OutputSpec) -> list[Form]:
-    task, count = task_of(output), len(output.classes)
+def _list_prediction_forms(function: Any, output: OutputSpec) -> list[ArgumentFormat]:
+    """List the argument formats to try for a clip-level or frame-level metric, in order of preference."""
+    task = task_of(output)
+    num_classes = len(output.classes)
 
     def decide(predicted: Tensor) -> Tensor:
         return torch.from_numpy(task.decide(predicted.numpy()))
 
-    if task.exclusive and is_from("monai", function):
+    if task.exclusive and is_from_library("monai", function):
         return [
-            lambda predicted, true: (predicted, encode_one_hot(true, count)),
-            lambda predicted, true: (encode_one_hot(decide(predicted), count), encode_one_hot(true, count)),
+            lambda predicted, true: (predicted, encode_one_hot(true, num_classes)),
+            lambda predicted, true: (encode_one_hot(decide(predicted), num_classes), encode_one_hot(true, num_classes)),
         ]
-    forms: list[Form] = [lambda predicted, true: (predicted, true)]
-    if task.exclusive and len(task.labels(output)) == count and is_from("sklearn", function):
+    forms: list[ArgumentFormat] = [lambda predicted, true: (predicted, true)]
+    if task.exclusive and len(task.labels(output)) == num_classes and is_from_library("sklearn", function):
         forms = [lambda predicted, true: (predicted / predicted.sum(1, keepdim=True), true)]  # it checks in float64
-    if task.numeric and not task.exclusive and count == 1:  # one number for each case, without an axis of its own
+    if task.numeric and not task.exclusive and num_classes == 1:  # one number for each case, without an axis of its own
         forms.append(lambda predicted, true: (predicted.squeeze(-1), true.squeeze(-1)))
         forms.append(lambda predicted, true: (predicted, true.squeeze(-1)))
-    if task.exclusive and count == 2 and (_takes_scores(function) or not is_from("sklearn", function)):
+    if task.exclusive and num_classes == 2 and (_takes_scores(function) or not is_from_library("sklearn", function)):
         forms.append(lambda predicted, true: (predicted[:, -1], true))
     if (task.exclusive or task.several) and not task.numeric and not _takes_scores(function):
         forms.append(lambda predicted, true: (decide(predicted), true))
     return forms
 
 
-def _make_up_masks(output: OutputSpec) -> tuple[Tensor, Tensor, list[Tensor]]:
-    """Return a mask with a bar for each structure, its probabilities, and those of shifted, short and long bars."""
-    count = max(2, len(output.classes))
+def _make_synthetic_masks(output: OutputSpec) -> tuple[Tensor, Tensor, list[Tensor]]:
+    """Return a mask with one bar per structure, its probabilities, and those of shifted, short and long bars."""
+    num_classes = max(2, len(output.classes))
 
     def draw(left: int, right: int) -> Tensor:
-        mask = torch.zeros(8 * count + 16, 64, dtype=torch.long)
-        for number in range(1, count):
-            mask[8 * number : 8 * number + 6, left:right] = number
+        mask = torch.zeros(8 * num_classes + 16, 64, dtype=torch.long)
+        for class_index in range(1, num_classes):
+            mask[8 * class_index : 8 * class_index + 6, left:right] = class_index
         return mask
 
     masks = torch.stack([draw(16, 16 + _BAR_LENGTH), draw(24, 48), draw(16, 24), draw(8, 60)])
-    perfect, *poor = (0.9 * encode_one_hot(masks, count) + 0.1 / count)[:, -len(output.classes) :]
+    perfect, *poor = (0.9 * encode_one_hot(masks, num_classes) + 0.1 / num_classes)[:, -len(output.classes) :]
     return masks[0], perfect, poor
 
 
-def _make_up_answers(output: OutputSpec) -> tuple[Tensor, Tensor, list[Tensor]]:
-    """Return labels, their perfect prediction, and poor ones in which every other case is off, too low or too high."""
-    task, count = task_of(output), len(output.classes)
+def _make_synthetic_predictions(output: OutputSpec) -> tuple[Tensor, Tensor, list[Tensor]]:
+    """Return labels, their perfect prediction, and poor predictions in which every second case is wrong."""
+    task = task_of(output)
+    num_classes = len(output.classes)
     shape = task.shape(output, (1, 1, 3, 1, 1))[1 if task.belongs_to == "clip" else 2 :]
-    cases = torch.arange(12 * max(2, count))
+    cases = torch.arange(12 * max(2, num_classes))
     if task.exclusive:
-        true = cases // 2 % count
-        mistakes = [(true + 1) % count, torch.zeros_like(true), torch.full_like(true, count - 1)]
+        true = cases // 2 % num_classes
+        mistakes = [(true + 1) % num_classes, torch.zeros_like(true), torch.full_like(true, num_classes - 1)]
     else:
         true = (cases[:, None] // 2 + torch.arange(math.prod(shape))).reshape(-1, *shape).double()
         true = true + 100 if task.numeric or task.located else true % 2
         mistakes = [true.flip(0), torch.full_like(true, true.min().item()), torch.full_like(true, true.max().item())]
-    answers = [true.clone() for _ in range(1 + len(mistakes))]
-    for answer, mistake in zip(answers[1:], mistakes, strict=True):
-        answer[::2] = mistake[::2]
-    if task.exclusive and shape == (count,):
-        answers = [0.9 * encode_one_hot(each, count).double() + 0.1 / count for each in answers]
-    elif task.exclusive:  # grades, with the probability of lying above each
-        answers = [0.9 * (each[:, None] > torch.arange(count - 1)).double() + 0.05 for each in answers]
+    predictions = [true.clone() for _ in range(1 + len(mistakes))]
+    for prediction, mistake in zip(predictions[1:], mistakes, strict=True):
+        prediction[::2] = mistake[::2]
+    if task.exclusive and shape == (num_classes,):
+        predictions = [0.9 * encode_one_hot(labels, num_classes).double() + 0.1 / num_classes for labels in predictions]
+    elif task.exclusive:  # ordinal grades, with the probability of exceeding each
+        thresholds = torch.arange(num_classes - 1)
+        predictions = [0.9 * (grades[:, None] > thresholds).double() + 0.05 for grades in predictions]
     elif not task.numeric and not task.located:
-        answers = [0.9 * each + 0.05 for each in answers]
-    return true, answers[0], answers[1:]
+        predictions = [0.9 * labels + 0.05 for labels in predictions]
+    return true, predictions[0], predictions[1:]

@@ -1,4 +1,4 @@
-"""Bring a network for a new run or for a stored one, and save and load it."""
+"""Register a custom network for a new or a stored run, and save and load models."""
 
 import os
 import warnings
@@ -28,7 +28,7 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec
 
 CLIPS_INFO = "_medvid_info"
-"""The attribute in which a plain module, and each copy of it, keeps the `ModelInfo` of the clips it is trained on."""
+"""The attribute in which `medvid.clips` stores a `ModelInfo` on a plain module. Copies of the module inherit it."""
 
 _WRAPPERS = (nn.DataParallel, nn.parallel.DistributedDataParallel, AveragedModel)
 
@@ -36,10 +36,12 @@ _WRAPPERS = (nn.DataParallel, nn.parallel.DistributedDataParallel, AveragedModel
 def bring_model(
     model: Network | str | None, name: str = "", out: Path | None = None, row: Path | None = None
 ) -> AbstractContextManager[str | None]:
-    """Return a context in which the registry finds a model, and which yields its name; see `choose_free_name`.
+    """Return a context manager that makes a model available in the registry, and yields its name.
+
+    See `choose_free_name` for ``out`` and ``row``.
 
     Raises:
-        ConfigError: it is no model.
+        ConfigError: ``model`` is not a name, a module, a spec or a function that builds a module.
     """
     if isinstance(model, str | None):
         return nullcontext(model)
@@ -57,13 +59,13 @@ def bring_model(
             "builds one. list_models() has the names that plugins offer."
         )
     if isinstance(model, ModelSpec) and model.base:
-        return _bring_derived(model, out, row)
+        return _register_derived_model(model, out, row)
     return bring("model", name or choose_free_name("model", model, out, row), model)
 
 
 @contextmanager
-def _bring_derived(model: ModelSpec, out: Path | None, row: Path | None) -> Iterator[str]:
-    """Bring a derived model under its own name, with the functions in the loss of its recipe."""
+def _register_derived_model(model: ModelSpec, out: Path | None, row: Path | None) -> Iterator[str]:
+    """Register a derived model under its own name, together with the loss functions in its recipe."""
     with ExitStack() as stack:
         if has_functions(model.overrides.get("loss.name")):
             loss_name = stack.enter_context(bring_loss(model.overrides["loss.name"], out, row))
@@ -87,7 +89,7 @@ def bring_for(
 
 
 def bring_trained(stored: os.PathLike[str] | str, model: Network | str | None) -> AbstractContextManager[str | None]:
-    """Like `bring_for`, to use the stored model itself, and not only its weights."""
+    """Like `bring_for`, and also check that a derived model is the stored one, which is to be used as it is."""
     path = Path(stored)
     if isinstance(model, ModelSpec) and model.base:
         name = read_model_name(path).rpartition("/")[2]
@@ -107,30 +109,34 @@ def read_model_name(path: Path) -> str:
 
 
 def adapt(model: nn.Module) -> nn.Module:
-    """Return a model with the weights of a plain module for which clips were made, and anything else unwrapped."""
+    """Convert a plain module that was passed to `medvid.clips` to a medvid model with the same weights.
+
+    Any other module is returned without PyTorch's wrappers.
+    """
     if not isinstance(model, nn.Module):
         return model
     model = _unwrap(model)
-    if (info := vars(model).get(CLIPS_INFO)) is None:
+    info = vars(model).get(CLIPS_INFO)
+    if info is None:
         return model
     with bring("model", info.name, lambda: model):
-        adapted = build.build_model(info)
-    with suppress(KeyError), set_to_evaluation(adapted):  # a blank batch may lack an entry that the network reads
-        adapted.training = True  # it then lists all heads, while the layers stay in evaluation mode
-        outputs = adapted(make_trial_batch(adapted, info.trained_clip, info.frames))
+        wrapped = build.build_model(info)
+    with suppress(KeyError), set_to_evaluation(wrapped):  # a blank batch may lack an entry that the network reads
+        wrapped.training = True  # the wrapper then returns all heads, while its layers stay in evaluation mode
+        outputs = wrapped(make_trial_batch(wrapped, info.trained_clip, info.frames))
         problems = (
             describe_probabilities(info.outputs, outputs),
-            describe_foreign_parameters(adapted, outputs),
-            describe_unclear_heads(adapted, outputs),
+            describe_foreign_parameters(wrapped, outputs),
+            describe_unclear_heads(wrapped, outputs),
         )
         for problem in filter(None, problems):
-            warnings.warn(problem, stacklevel=3)  # a refusal would cost the weights that the user's loop has trained
-    adapted.training = model.training
-    return adapted
+            warnings.warn(problem, stacklevel=3)  # an error would lose the weights that the user's loop has trained
+    wrapped.training = model.training
+    return wrapped
 
 
 def _unwrap(model: nn.Module) -> nn.Module:
-    """Take off PyTorch's wrappers, down to the first module that has a description."""
+    """Remove PyTorch's wrappers, down to the first module that carries a `ModelInfo`."""
     while CLIPS_INFO not in vars(model) and not hasattr(model, "medvid"):
         if isinstance(model, _WRAPPERS):
             model = model.module

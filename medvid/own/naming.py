@@ -1,4 +1,4 @@
-"""Name a program's network or loss so that it goes on with the runs that a folder holds. Imports no torch."""
+"""Choose names for custom components that match the names in a folder's existing runs. Imports no torch."""
 
 import inspect
 import itertools
@@ -11,36 +11,40 @@ from pathlib import Path
 from typing import Any
 
 from medvid.own.conventions import unwrap_partial
-from medvid.own.specs import choose_name, get_brought_names, is_own, number_name
+from medvid.own.specs import add_name_suffix, choose_name, get_brought_names, is_own
 from medvid.settings.loss_terms import list_term_names
 from medvid.settings.parsing import read_config_file
 from medvid_core.runs.stored import StoredRun
 
 
 def choose_free_name(kind: str, component: Any, out: Path | None = None, row: Path | None = None) -> str:
-    """Return the name for a ``model``, ``loss``, ``optimizer`` or ``transform``. Namesakes are numbered.
+    """Return the name for a custom ``model``, ``loss``, ``optimizer`` or ``transform``. Duplicate names are numbered.
 
     Args:
-        kind: of the component.
-        component: what the program has brought.
+        kind: the kind of component.
+        component: the user's object.
         out: the folder of a cross-validation or a comparison. The component keeps the name that it has there.
-        row: the folder of its row, if other rows have other components.
+        row: the folder of its row in a comparison, if other rows have other components.
     """
-    plain = choose_name(unwrap_partial(component) if kind in ("optimizer", "transform") else component)
-    if not is_own(plain):
-        return plain
-    brought = get_brought_names(kind)
-    stored = _list_stored_names(kind, out)
-    candidates = stored if row is None else _list_stored_names(kind, row)
-    pattern = re.compile(rf"{re.escape(plain)}(--\d+)?")
-    names = sorted(filter(pattern.fullmatch, candidates), key=lambda name: (len(name), name))
-    if candidates - set(names) and (earlier := _add_checksum(plain, component)) in candidates:
-        return earlier
-    same = [name for name, other in brought.items() if other is component]
-    kept = [name for name in names if name in same] + [name for name in names if name not in brought]
-    numbered = (number_name(plain, number) for number in itertools.count(1))
-    unused = (name for name in numbered if name not in brought and name not in stored)
-    return next(itertools.chain(kept, same, unused))
+    base_name = choose_name(unwrap_partial(component) if kind in ("optimizer", "transform") else component)
+    if not is_own(base_name):
+        return base_name
+    registered = get_brought_names(kind)
+    stored_names = _list_stored_names(kind, out)
+    candidates = stored_names if row is None else _list_stored_names(kind, row)
+    pattern = re.compile(rf"{re.escape(base_name)}(--\d+)?")
+    matching_names = sorted(filter(pattern.fullmatch, candidates), key=lambda name: (len(name), name))
+    if candidates - set(matching_names):
+        legacy_name = _make_legacy_name(base_name, component)
+        if legacy_name in candidates:
+            return legacy_name
+    # In order of preference: a stored name, the name that this object already has in this call, a new name.
+    current_names = [name for name, other in registered.items() if other is component]
+    reusable_names = [name for name in matching_names if name in current_names]
+    reusable_names += [name for name in matching_names if name not in registered]
+    numbered_names = (add_name_suffix(base_name, number) for number in itertools.count(1))
+    unused_names = (name for name in numbered_names if name not in registered and name not in stored_names)
+    return next(itertools.chain(reusable_names, current_names, unused_names))
 
 
 def _list_stored_names(kind: str, folder: Path | None) -> set[str]:
@@ -53,13 +57,13 @@ def _list_stored_names(kind: str, folder: Path | None) -> set[str]:
     return {name.rpartition("/")[2] for name in names}
 
 
-def _add_checksum(name: str, component: Any) -> str:
-    """Return the name that releases up to 0.9.0 have stored. Their runs have no fingerprints, so it stands in."""
-    parts: list[object] = [component, _select_plain(getattr(component, "__dict__", {})), _hash_weights(component)]
+def _make_legacy_name(name: str, component: Any) -> str:
+    """Return the name that releases up to 0.9.0 stored. It ends in a checksum, since those runs had no fingerprints."""
+    parts: list[object] = [component, _select_scalars(getattr(component, "__dict__", {})), _hash_weights(component)]
     if inspect.isfunction(component):
-        used = inspect.getclosurevars(component)
+        variables = inspect.getclosurevars(component)
         code = component.__code__
-        parts += [component.__defaults__, used.nonlocals, _select_plain(used.globals), code.co_names]
+        parts += [component.__defaults__, variables.nonlocals, _select_scalars(variables.globals), code.co_names]
         parts += [constant for constant in code.co_consts if isinstance(constant, int | float | str)]
         with suppress(OSError):  # code that was typed into a console has no source
             parts.append(inspect.getsource(component))
@@ -67,14 +71,14 @@ def _add_checksum(name: str, component: Any) -> str:
     return f"{name}-{zlib.crc32(description.encode()) % 16**6:06x}"
 
 
-def _select_plain(values: Mapping[str, Any]) -> dict[str, Any]:
-    plain = {key: value for key, value in sorted(values.items()) if isinstance(value, int | float | str)}
-    plain.pop("training", None)
-    return plain
+def _select_scalars(values: Mapping[str, Any]) -> dict[str, Any]:
+    scalars = {key: value for key, value in sorted(values.items()) if isinstance(value, int | float | str)}
+    scalars.pop("training", None)
+    return scalars
 
 
 def _hash_weights(component: Any) -> list[object]:
-    """Describe the weights of a module. Under a launcher they do not count, since each process draws its own."""
+    """Hash the weights of a module. Distributed training ignores them, since each process initialises its own."""
     if isinstance(component, type) or not hasattr(component, "state_dict") or os.environ.get("WORLD_SIZE", "1") != "1":
         return []
     from medvid.runs.weights import weights_hash

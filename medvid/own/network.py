@@ -1,9 +1,10 @@
-"""Make a plain PyTorch network keep medvid's contract: it gets padded videos, and its outputs get their names.
+"""A wrapper that adapts a plain PyTorch network to medvid's model interface, by padding inputs and naming outputs.
 
-With one output, the network's result may also hold ``out`` or ``logits``, or be a list that begins with the answer;
-that of MONAI's UNet++ ends with it.
-Logits of masks at an exact fraction of the frame's size are enlarged bilinearly. Two channels for a single structure
-are read as background and structure.
+If the model has one output, the network may return a tensor, a result that holds ``out`` or ``logits``, or a list
+whose first element is the main prediction (for MONAI's UNet++, the last element).
+
+Mask logits whose size is an exact fraction of the frame's size are upsampled bilinearly. Two channels for a single
+structure are interpreted as background and foreground.
 """
 
 import itertools
@@ -31,16 +32,16 @@ from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, read_signature, r
 from medvid_core.tasks import task_of
 
 type Network = nn.Module | ModelSpec | Callable[..., nn.Module]
-"""A network as a program brings it: a module, a `ModelSpec`, or a function that builds a module for ``outputs``."""
+"""A network as a user passes it: a module, a `ModelSpec`, or a function that builds a module for ``outputs``."""
 
 MULTIPLES = (1, 2, 4, 8, 16, 32, 64)
 """A network that halves its input n times needs sides, or a number of frames, that are multiples of 2ⁿ."""
 
 AUXILIARY = "auxiliary"
-"""The entry of the outputs that lists, in training, what a network has returned beside its answer."""
+"""The key of the outputs that lists, in training, the heads that a network returned beside its main prediction."""
 
 _LAST_HEAD_FIRST = "last_head_first"
-"""The buffer by which weights say that they were trained with the last head as the answer. Up to 0.9.0, none were."""
+"""A buffer that marks weights whose last head was trained as the main one. Files up to 0.9.0 never have it."""
 
 _SCHEDULED = "scheduled_attributes"
 """The entry of a ``state_dict`` that holds the `ScheduledAttributes`, if there are any."""
@@ -49,15 +50,16 @@ _WRAPPER_ADVICE = (
     "It must take a video [B,T,C,H,W]. Wrap a network for pictures in medvid.FrameByFrame, and one for [B,C,T,H,W] in "
     "medvid.AsVolume. "
 )
-_WANTED = "a tensor, a result that holds `out` or `logits`, or a dict with a tensor for each output"
+_EXPECTED_RESULT = "a tensor, a result that holds `out` or `logits`, or a dict with a tensor for each output"
 
 
 class OwnNetwork(nn.Module):
-    """The user's ``network``, called with a video whose length and sides are padded to the ``multiples`` it needs."""
+    """Wraps the user's ``network``. The video's length and sides are padded to the ``multiples`` that it needs."""
 
     def __init__(self, network: nn.Module, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__()
-        self.network, self.multiples = network, (1, 1)
+        self.network = network
+        self.multiples = (1, 1)
         self.tasks = {output.name: task_of(output) for output in outputs}
         self.takes_batch = list(read_signature(network.forward).parameters)[:1] == ["batch"]
         self.single_structures = {output.name for output in outputs if len(output.classes) == 1}
@@ -65,10 +67,10 @@ class OwnNetwork(nn.Module):
         self.scheduled = ScheduledAttributes(network)
         self.register_state_dict_post_hook(_store_scheduled)  # type: ignore[no-untyped-call]
         self.register_load_state_dict_pre_hook(_restore_scheduled)  # type: ignore[no-untyped-call]
-        self.reverses_heads = _lists_answer_last(network)
+        self.reverses_heads = _has_main_head_last(network)
         if self.reverses_heads:
             self.register_buffer(_LAST_HEAD_FIRST, torch.tensor(1))
-            self.register_load_state_dict_pre_hook(_read_order_of_heads)  # type: ignore[no-untyped-call]
+            self.register_load_state_dict_pre_hook(_restore_head_order)  # type: ignore[no-untyped-call]
 
     def train(self, mode: bool = True) -> Self:
         """Set the mode of all layers but those that the user has frozen and set to ``eval()``."""
@@ -81,29 +83,40 @@ class OwnNetwork(nn.Module):
     def forward(self, batch: Batch) -> dict[str, Tensor]:
         """Return the outputs by name, without the padding."""
         video = batch["video"] if self.takes_batch else _pad(batch["video"], *self.multiples)
-        returned = unpack_result(self.network(batch if self.takes_batch else video))
-        require(returned, Tensor | Mapping | list | tuple, "Your network", _WANTED)
-        found, name = dict(returned) if isinstance(returned, Mapping) else {}, next(iter(self.tasks))
-        if found.keys() & self.tasks.keys() or not (heads := _list_heads(returned)):
-            return found | {name: self._fit(name, found[name], video, batch) for name in self.tasks if name in found}
+        result = unpack_result(self.network(batch if self.takes_batch else video))
+        require(result, Tensor | Mapping | list | tuple, "Your network", _EXPECTED_RESULT)
+        named_outputs = dict(result) if isinstance(result, Mapping) else {}
+        has_output_names = bool(named_outputs.keys() & self.tasks.keys())
+        heads = [] if has_output_names else _list_heads(result)
+        if not heads:
+            return named_outputs | {
+                name: self._crop_output(name, named_outputs[name], video, batch)
+                for name in self.tasks
+                if name in named_outputs
+            }
+        name = next(iter(self.tasks))
         if len(self.tasks) > 1:
             raise ConfigError(
                 f"Your network returned one tensor, but the data offer {', '.join(self.tasks)}. Return a dict with "
                 f"these keys, or choose one with the setting {quoted_setting('outputs', [name])}."
             )
-        answer, *others = heads[::-1] if self.reverses_heads and isinstance(returned, list) else heads
-        outputs: dict[str, Any] = {name: self._fit(name, answer, video, batch)}
+        if self.reverses_heads and isinstance(result, list):
+            heads = heads[::-1]
+        main_head, *auxiliary_heads = heads
+        outputs: dict[str, Any] = {name: self._crop_output(name, main_head, video, batch)}
         if not self.training:
             return outputs
-        others = [
-            self._fit(name, each, video, batch) if each.shape[:3] == answer.shape[:3] else each for each in others
+        auxiliary_heads = [
+            self._crop_output(name, head, video, batch) if head.shape[:3] == main_head.shape[:3] else head
+            for head in auxiliary_heads
         ]
-        auxiliary: dict[str, Any] = {AUXILIARY: others} if others else {}
-        return found | auxiliary | outputs
+        auxiliary: dict[str, Any] = {AUXILIARY: auxiliary_heads} if auxiliary_heads else {}
+        return named_outputs | auxiliary | outputs
 
-    def _fit(self, name: str, output: Tensor, padded: Tensor, batch: Batch) -> Tensor:
-        """Cut the padding off an output, and average the frames' answers if the clip has one label."""
-        task, (_, frames, _, height, width) = self.tasks[name], batch["video"].shape
+    def _crop_output(self, name: str, output: Tensor, padded: Tensor, batch: Batch) -> Tensor:
+        """Remove the padding from an output. For a clip-level task, average per-frame predictions over real frames."""
+        task = self.tasks[name]
+        _, frames, _, height, width = batch["video"].shape
         if task.belongs_to == "clip":
             if output.ndim != 3 or output.shape[1] != padded.shape[1]:
                 return output
@@ -112,7 +125,7 @@ class OwnNetwork(nn.Module):
         if task.belongs_to == "pixel" and output.ndim == 5:
             if name in self.single_structures and output.shape[2] == 2:  # the sigmoid of this is their softmax
                 output = output[:, :, 1:] - output[:, :, :1]
-            output = _enlarge(output, padded)
+            output = _upsample_logits(output, padded)
         if output.ndim == 5 and output.shape[3:] == padded.shape[3:]:
             output = output[..., :height, :width]
         if task.axes == "[B,T]" and output.ndim == 3:
@@ -121,7 +134,7 @@ class OwnNetwork(nn.Module):
 
 
 class _StagedNetwork(OwnNetwork):
-    """Passes the steps on to a user's network that trains in stages."""
+    """Forwards ``before_step`` and ``after_step`` to a user's network that trains in phases."""
 
     def before_step(self, step: int, steps: int) -> None:
         if step == 0:  # a run that starts from trained weights begins its schedule anew
@@ -145,33 +158,33 @@ def _restore_scheduled(network: OwnNetwork, state: dict[str, Tensor], prefix: st
 
 
 def copy_scheduled_attributes(network: nn.Module, duplicate: nn.Module | None) -> None:
-    """Give a copy of a user's network, such as its moving average, the attributes that the steps have set."""
+    """Copy the attributes that ``before_step`` and ``after_step`` set to a network's copy, such as its EMA."""
     if isinstance(network, OwnNetwork) and isinstance(duplicate, OwnNetwork):
         duplicate.scheduled.write(network.scheduled.read())
 
 
-def _lists_answer_last(network: nn.Module) -> bool:
-    """Whether a network is MONAI's UNet++ with deep supervision, which lists its heads from the shallowest on."""
+def _has_main_head_last(network: nn.Module) -> bool:
+    """Return whether a network is MONAI's UNet++ with deep supervision, which lists its shallowest head first."""
     inner = network.network if isinstance(network, FrameByFrame | AsVolume) else network
     is_unet_plus_plus = getattr(inner.forward, "__module__", "") == "monai.networks.nets.basic_unetplusplus"
     return is_unet_plus_plus and bool(inner.deep_supervision)
 
 
-def _read_order_of_heads(network: OwnNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
-    """Answer with the head that the weights being loaded were trained for."""
+def _restore_head_order(network: OwnNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
+    """Use as the main head the one for which the weights being loaded were trained."""
     network.reverses_heads = bool(state.setdefault(prefix + _LAST_HEAD_FIRST, torch.tensor(0)))
 
 
 def describe_unclear_heads(network: nn.Module, outputs: Mapping[str, Any]) -> str:
-    """Ask which head is the answer, if a later one of a list is computed by more layers than the first; else empty.
+    """Return a message if the main head is ambiguous, because a later head depends on more parameters than the first.
 
-    The ``outputs`` are those of training mode, with their graph.
+    Otherwise return "". The ``outputs`` are those of training mode, with their autograd graph.
     """
     if not isinstance(network, OwnNetwork) or AUXILIARY not in outputs or outputs.keys() & MAIN_KEYS:
         return ""
-    answer = outputs[next(iter(network.tasks))]
-    heads = [head for head in outputs[AUXILIARY] if head.shape == answer.shape]
-    if all(len(find_leaves(head)) <= len(find_leaves(answer)) for head in heads):
+    main_head = outputs[next(iter(network.tasks))]
+    heads = [head for head in outputs[AUXILIARY] if head.shape == main_head.shape]
+    if all(len(find_leaves(head)) <= len(find_leaves(main_head)) for head in heads):
         return ""
     return (
         "Your network returns several heads, and a later one is computed by more of its layers than the first, so "
@@ -181,94 +194,105 @@ def describe_unclear_heads(network: nn.Module, outputs: Mapping[str, Any]) -> st
 
 
 def _find_fixed_layers(network: nn.Module) -> set[str]:
-    """Return the layers that were set to ``eval()`` on purpose: those of frozen parts, and single ones.
+    """Return the names of the layers that were set to ``eval()`` on purpose: frozen modules, and single leaf layers.
 
-    The mode alone does not tell, since libraries hand out whole pretrained networks in it. A trained convolution in
-    that mode shows that the layers beside it were taken from such a network.
+    The mode alone is not enough, since libraries return whole pretrained networks in evaluation mode. A trainable
+    convolution in that mode shows that its sibling layers were taken from such a network.
     """
     fixed: set[nn.Module] = set()
-    for part in network.modules():
-        if part.training:
-            single = [child for child in part.children() if not child.training and not list(child.children())]
-            if not any(weight.requires_grad and weight.ndim > 1 for layer in single for weight in layer.parameters()):
-                fixed.update(single)
-        elif (weights := list(part.parameters())) and not any(weight.requires_grad for weight in weights):
-            fixed.update(part.modules())
+    for module in network.modules():
+        if module.training:
+            eval_leaves = [child for child in module.children() if not child.training and not list(child.children())]
+            weights = [weight for layer in eval_leaves for weight in layer.parameters()]
+            if not any(weight.requires_grad and weight.ndim > 1 for weight in weights):
+                fixed.update(eval_leaves)
+        else:
+            weights = list(module.parameters())
+            if weights and not any(weight.requires_grad for weight in weights):
+                fixed.update(module.modules())
     return {name for name, layer in network.named_modules() if layer in fixed and not layer.training}
 
 
-def _list_heads(returned: Any) -> list[Tensor]:
-    """Return the tensors of a result, with the answer first; none if it does not say which one that is."""
-    if isinstance(returned, Tensor):  # deep supervision may stack its heads as [B,T,heads,K,H,W]
-        return list(returned.unbind(2)) if returned.ndim == 6 else [returned]
-    if isinstance(returned, Mapping):
-        main = next((key for key in MAIN_KEYS if key in returned), None)
-        returned = [returned[main], *(each for key, each in returned.items() if key != main)] if main else []
-    return [each for each in returned if isinstance(each, Tensor)]
+def _list_heads(result: Any) -> list[Tensor]:
+    """Return the tensors of a result, with the main prediction first. The list is empty if none is marked as such."""
+    if isinstance(result, Tensor):  # deep supervision may stack its heads as [B,T,heads,K,H,W]
+        return list(result.unbind(2)) if result.ndim == 6 else [result]
+    if isinstance(result, Mapping):
+        main_key = next((key for key in MAIN_KEYS if key in result), None)
+        if main_key is None:
+            return []
+        result = [result[main_key], *(value for key, value in result.items() if key != main_key)]
+    return [value for value in result if isinstance(value, Tensor)]
 
 
-def _enlarge(logits: Tensor, video: Tensor) -> Tensor:
-    """Bring logits to the video's size if their sides are an exact fraction of it, such as SegFormer's quarter."""
-    (height, width), size = logits.shape[3:], video.shape[3:]
+def _upsample_logits(logits: Tensor, video: Tensor) -> Tensor:
+    """Upsample logits to the video's size if their sides are an exact fraction of it, such as SegFormer's quarter."""
+    height, width = logits.shape[3:]
+    size = video.shape[3:]
     factor = size[0] // height
     if factor < 2 or height == 1 or (factor * height, factor * width) != size:
         return logits
     return F.interpolate(logits.flatten(0, 1), size, mode="bilinear").reshape(*logits.shape[:3], *size)
 
 
-def _pad(video: Tensor, of_length: int, of_sides: int) -> Tensor:
-    """Repeat the last frame, and add the mean colour below and to the right."""
+def _pad(video: Tensor, length_multiple: int, side_multiple: int) -> Tensor:
+    """Pad a normalised video: in time with its last frame, and below and to the right with 0, the mean colour."""
     _, frames, _, height, width = video.shape
-    if missing := -frames % of_length:
+    if missing := -frames % length_multiple:
         video = torch.cat([video, video[:, -1:].expand(-1, missing, -1, -1, -1)], 1)
-    return F.pad(video, (0, -width % of_sides, 0, -height % of_sides)) if of_sides > 1 else video
+    return F.pad(video, (0, -width % side_multiple, 0, -height % side_multiple)) if side_multiple > 1 else video
 
 
 def build_network(name: str, config: Any, outputs: tuple[OutputSpec, ...], clip: ClipSpec) -> nn.Module:
-    """Build the brought network with this name; see `ModelSpec.build`. A module is copied, and stays as it is."""
-    given = get_object("model", name)
-    if isinstance(given, ModelSpec):
-        return _call_builder(given.build if callable(given.build) else resolve(given.build), clip, config, outputs)
-    network = copy_module(given) if isinstance(given, nn.Module) else _call_builder(given, clip, outputs)
-    adapted = (_StagedNetwork if find_methods(network).has_stages else OwnNetwork)(network, outputs)
-    with set_to_evaluation(adapted), torch.no_grad():
-        _choose_padding(adapted, Outputs(name, outputs), clip)
-        if adapted.takes_batch and _list_lazy_weights(network):
+    """Build the registered custom network with this name; see `ModelSpec.build`. The user's module is copied."""
+    user_model = get_object("model", name)
+    if isinstance(user_model, ModelSpec):
+        return _call_builder(
+            user_model.build if callable(user_model.build) else resolve(user_model.build), clip, config, outputs
+        )
+    network = copy_module(user_model) if isinstance(user_model, nn.Module) else _call_builder(user_model, clip, outputs)
+    wrapper_class = _StagedNetwork if find_methods(network).has_stages else OwnNetwork
+    wrapped = wrapper_class(network, outputs)
+    with set_to_evaluation(wrapped), torch.no_grad():
+        _choose_padding(wrapped, Outputs(name, outputs), clip)
+        if wrapped.takes_batch and _list_lazy_weights(network):
             with suppress(KeyError):  # a blank batch may lack an entry that the network reads
-                adapted(make_trial_batch(adapted, clip, clip.frames))
-    refuse_lazy_layers(network, "network")
-    return adapted
+                wrapped(make_trial_batch(wrapped, clip, clip.frames))
+    reject_lazy_layers(network, "network")
+    return wrapped
 
 
 def _call_builder(build: Callable[..., Any], clip: ClipSpec, *arguments: Any) -> nn.Module:
     signature = read_signature(build)
-    named = {"clip": clip} if "clip" in signature.parameters else {}
+    keyword_arguments = {"clip": clip} if "clip" in signature.parameters else {}
     arguments = arguments if signature.parameters else ()
     try:
-        signature.bind(*arguments, **named)
+        signature.bind(*arguments, **keyword_arguments)
     except TypeError as error:
-        wanted = "outputs" if len(arguments) == 1 else "config, outputs"
-        raise ConfigError(f"The function that builds your network must take ({wanted}): {error}.") from None
-    network: nn.Module = require(build(*arguments, **named), nn.Module, "Your function", "a torch.nn.Module")
-    return copy_module(network)  # it may hold a module of the program, which would carry one fold into the next
+        expected_arguments = "outputs" if len(arguments) == 1 else "config, outputs"
+        raise ConfigError(f"The function that builds your network must take ({expected_arguments}): {error}.") from None
+    network: nn.Module = require(
+        build(*arguments, **keyword_arguments), nn.Module, "Your function", "a torch.nn.Module"
+    )
+    return copy_module(network)  # it may contain a module of the user's, which would leak one fold into the next
 
 
 def _list_lazy_weights(module: nn.Module) -> list[str]:
     return [name for name, weight in module.named_parameters() if nn.parameter.is_lazy(weight)]
 
 
-def refuse_lazy_layers(module: nn.Module, kind: str) -> None:
-    """Raise a ConfigError if a network or loss has lazy layers that have not found their size."""
-    if lazy := _list_lazy_weights(module):
+def reject_lazy_layers(module: nn.Module, kind: str) -> None:
+    """Raise a `ConfigError` if a network or loss has lazy layers that are still uninitialised."""
+    if lazy_names := _list_lazy_weights(module):
         raise ConfigError(
-            f"medvid cannot find the size of the lazy {few(lazy)} in your {kind}. Call the {kind} once before you "
-            "pass it, or state the size, as in nn.Linear(64, 2)."
+            f"medvid cannot find the size of the lazy {few(lazy_names)} in your {kind}. Call the {kind} once before "
+            "you pass it, or state the size, as in nn.Linear(64, 2)."
         )
 
 
 @contextmanager
 def set_to_evaluation(network: nn.Module, keeps_dropout: bool = False) -> Iterator[None]:
-    """Put a network into evaluation mode, or see `set_to_prediction`; afterwards, each layer has its own mode again."""
+    """Context manager for evaluation mode, which restores each layer's mode. See `set_to_prediction` for dropout."""
     with ExitStack() as stack:
         for module in network.modules():
             stack.callback(setattr, module, "training", module.training)
@@ -280,9 +304,9 @@ def set_to_evaluation(network: nn.Module, keeps_dropout: bool = False) -> Iterat
 
 
 def find_active_dropout(network: nn.Module) -> list[nn.Module]:
-    """Return the layers that a user has switched on, one by one, in a network that is in evaluation mode.
+    """Return the layers that a user set to training mode within an evaluating network, as for Monte Carlo dropout.
 
-    These are the layers without weights or statistics, and those of attention and recurrence, which hold their dropout.
+    Only layers without weights or statistics count, and attention and recurrent layers, which have built-in dropout.
     """
     if network.training:
         return []
@@ -309,20 +333,24 @@ def make_trial_batch(network: nn.Module, clip: ClipSpec, frames: int) -> Any:
 
 
 def _choose_padding(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> None:
-    """Set the least padding with which the network answers in the right shape, for a clip and for a single frame.
+    """Set the smallest padding with which the network returns the right shapes, for a clip and for a single frame.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: no padding works.
     """
     if network.takes_batch:  # it may read any entry of a real batch, and these could not be padded
         return
-    if not (failures := _try_paddings(network, outputs, clip)):
+    failures = _try_paddings(network, outputs, clip)
+    if not failures:
         return
-    if wrong := next((error for error in failures if isinstance(error, MedvidError)), None):
-        raise ConfigError(str(wrong))
-    if cause := _describe_other_type(network) or _describe_other_channels(network, outputs, clip):
-        raise ConfigError(cause) from failures[0]
-    shape, cause = [1, clip.frames, clip.channels, *clip.size], quote_error(failures[0])
+    output_error = next((error for error in failures if isinstance(error, MedvidError)), None)
+    if output_error:
+        raise ConfigError(str(output_error))
+    diagnosis = _describe_wrong_dtype(network) or _describe_wrong_channels(network, outputs, clip)
+    if diagnosis:
+        raise ConfigError(diagnosis) from failures[0]
+    shape = [1, clip.frames, clip.channels, *clip.size]
+    cause = quote_error(failures[0])
     advice = "" if isinstance(network.network, FrameByFrame | AsVolume) else _WRAPPER_ADVICE
     raise ConfigError(
         f"Your network fails on {shape}, with any padding: {cause}. {advice}If it needs one size or length, set "
@@ -331,9 +359,10 @@ def _choose_padding(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> No
 
 
 def _try_paddings(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> list[Exception]:
-    """Leave the network with the least padding that works. If none does, return the error of each."""
+    """Set the smallest padding that works, and return []. If none works, return the error of each."""
     lengths = (1,) if isinstance(network.network, FrameByFrame) else sorted({*MULTIPLES[:-1], clip.frames})
-    sides = {(-clip.size[0] % each, -clip.size[1] % each): each for each in reversed(MULTIPLES)}
+    # Of the multiples that lead to the same padding, only the smallest is tried.
+    sides = {(-clip.size[0] % multiple, -clip.size[1] % multiple): multiple for multiple in reversed(MULTIPLES)}
     failures: list[Exception] = []
     for multiples in itertools.product(lengths, sorted(sides.values())):
         network.multiples = multiples
@@ -341,15 +370,15 @@ def _try_paddings(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> list
             for frames in dict.fromkeys((clip.frames, 1)):
                 batch = make_trial_batch(network, clip, frames)
                 outputs.read(network(batch), batch)
-        except Exception as error:  # libraries refuse a shape with any kind of error
+        except Exception as error:  # libraries reject a shape with any kind of error
             failures.append(error.with_traceback(None) if failures else error)  # a traceback holds the activations
         else:
             return []
     return failures
 
 
-def _describe_other_type(network: nn.Module) -> str:
-    """Say what to change if a network has weights that are not float32; empty if it has none."""
+def _describe_wrong_dtype(network: nn.Module) -> str:
+    """Return advice if a network has weights that are not float32, and otherwise ""."""
     types = {weight.dtype for weight in network.parameters() if weight.is_floating_point()} - {torch.float32}
     if not types:
         return ""
@@ -360,17 +389,18 @@ def _describe_other_type(network: nn.Module) -> str:
     )
 
 
-def _describe_other_channels(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> str:
-    """Say what to change if a network runs on grey frames, or on what its first convolution takes; else empty."""
+def _describe_wrong_channels(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> str:
+    """Return advice if a network runs with one channel, or with those of its first convolution, and otherwise ""."""
     convolutions = (layer for layer in network.modules() if isinstance(layer, nn.Conv2d | nn.Conv3d))
-    for channels in sorted({1, next((layer.in_channels for layer in convolutions), 1)} - {0, clip.channels}):
-        other = replace(clip, channels=channels, mean=(0.0,) * channels, std=(1.0,) * channels)
-        failures = _try_paddings(network, outputs, other)
+    first_in_channels = next((layer.in_channels for layer in convolutions), 1)
+    for channels in sorted({1, first_in_channels} - {0, clip.channels}):
+        other_clip = replace(clip, channels=channels, mean=(0.0,) * channels, std=(1.0,) * channels)
+        failures = _try_paddings(network, outputs, other_clip)
         if not failures or any(isinstance(error, MedvidError) for error in failures):  # only its result is wrong
             axis = 1 if isinstance(network.network, FrameByFrame | AsVolume) else 2
-            grey = f", or begin its forward with `x = x.mean({axis}, keepdim=True)`" if channels == 1 else ""
+            grey_hint = f", or begin its forward with `x = x.mean({axis}, keepdim=True)`" if channels == 1 else ""
             return (
                 f"Your network takes {counted(channels, 'channel')}, but medvid gives it {clip.channels} (RGB), also "
-                f"for grey videos. Build it with in_channels={clip.channels}{grey}."
+                f"for grey videos. Build it with in_channels={clip.channels}{grey_hint}."
             )
     return ""

@@ -1,6 +1,6 @@
-"""Build a program's optimiser with medvid's parameter groups, store its state, and try it on made-up gradients.
+"""Custom optimisers: build one with medvid's parameter groups, store its state, and test it on synthetic gradients.
 
-The program's function gets a plain list of parameters, as in any training script. Its groups are divided afterwards.
+The user's factory gets a plain list of parameters, as in any training script. Its groups are subdivided afterwards.
 """
 
 import io
@@ -25,21 +25,24 @@ STATE_ENTRY = "own_optimizer"
 _EXAMPLE = "optimizer=partial(torch.optim.SGD, lr=0.01)"
 
 _TRIAL_WEIGHTS = {"kernel": ((8, 4, 3, 3), 1.0), "matrix": ((8, 8), 1e-3), "bias": ((8,), 0.1), "idle": ((8, 8), 1e-7)}
-"""The shape of each, and the size of its gradients. Tiny ones show an optimiser's epsilon."""
+"""The shape and gradient magnitude of each test weight. Tiny gradients reveal an optimiser's epsilon.
+
+The names seed the noise, so stored fingerprints depend on them.
+"""
 
 _TRIAL_STEPS = 14
 """Some optimisers change their rule after five or six steps, as RAdam and Lookahead do."""
 
 
 class Rates(NamedTuple):
-    """The largest learning rate and weight decay in an optimiser's groups; the latter is None if it knows none."""
+    """The largest learning rate and weight decay in an optimiser's groups. The latter is None if it has none."""
 
     lr: float
     weight_decay: float | None
 
 
 def read_rates(factory: OptimizerFactory) -> Rates:
-    """Return the rates with which a program builds its optimiser. ConfigError: it does not build one."""
+    """Return the learning rate and weight decay of a user's optimiser. Raises a `ConfigError` if it cannot be built."""
     if isinstance(factory, Optimizer):
         raise ConfigError(
             "This optimiser already has its parameters, but medvid builds or copies the network. Give its class, or "
@@ -64,8 +67,9 @@ def _call_factory(factory: OptimizerFactory, parameters: Sequence[nn.Parameter])
             f"Your function for the optimiser returns a {type(optimizer).__name__}. Return only a "
             "torch.optim.Optimizer. The settings schedule.… choose the schedule."
         )
-    held = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    if not {parameter for parameter in parameters if parameter.requires_grad} <= set(held) <= set(parameters):
+    optimized_parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    trainable_parameters = {parameter for parameter in parameters if parameter.requires_grad}
+    if not trainable_parameters <= set(optimized_parameters) <= set(parameters):
         raise ConfigError(
             "Your optimiser must hold exactly the parameters that it is given: medvid trains its own copy of the "
             "network. To freeze some, use train.trainable or requires_grad_(False). For other rates, set "
@@ -83,31 +87,31 @@ def _find_rates(optimizer: Optimizer) -> Rates:
 
 
 def build_own_optimizer(factory: OptimizerFactory, groups: Sequence[Mapping[str, Any]]) -> Optimizer:
-    """Return a program's optimiser, with each of its groups divided by medvid's ``groups``.
+    """Build a user's optimiser, and subdivide each of its parameter groups by medvid's ``groups``.
 
-    The latter have ``params``, ``lr_scale`` and ``weight_decay``. If its own groups differ in their learning rate or
-    their decay, they keep these ratios.
+    These have ``params``, ``lr_scale`` and ``weight_decay``. If the user's groups differ in their learning rate or
+    weight decay, the ratios between them are preserved.
     """
     optimizer = _call_factory(factory, [parameter for group in groups for parameter in group["params"]])
     rates = _find_rates(optimizer)
-    divided = []
-    for own_group in optimizer.param_groups:
-        members = set(own_group["params"])
+    new_groups = []
+    for user_group in optimizer.param_groups:
+        members = set(user_group["params"])
         for group in groups:
-            shared = [parameter for parameter in group["params"] if parameter in members]
-            if not shared:
+            common_parameters = [parameter for parameter in group["params"] if parameter in members]
+            if not common_parameters:
                 continue
-            entries = {"params": shared, "lr_scale": group["lr_scale"] * float(own_group["lr"]) / rates.lr}
-            if "weight_decay" in own_group:
-                ratio = float(own_group["weight_decay"]) / rates.weight_decay if rates.weight_decay else 1.0
+            entries = {"params": common_parameters, "lr_scale": group["lr_scale"] * float(user_group["lr"]) / rates.lr}
+            if "weight_decay" in user_group:
+                ratio = float(user_group["weight_decay"]) / rates.weight_decay if rates.weight_decay else 1.0
                 entries["weight_decay"] = group["weight_decay"] * ratio
-            divided.append(own_group | entries)
-    optimizer.param_groups[:] = divided  # in place: a wrapper shares this list with the optimiser inside it
+            new_groups.append(user_group | entries)
+    optimizer.param_groups[:] = new_groups  # in place: a wrapper shares this list with the optimiser inside it
     return optimizer
 
 
 def pack_state(optimizer: Optimizer) -> dict[str, Tensor]:
-    """Return the entry of a checkpoint for any state: optimisers also keep numbers and lists, and some in groups."""
+    """Serialise an optimiser's state as one byte tensor, since it may hold numbers and lists as well as tensors."""
     buffer = io.BytesIO()
     torch.save(optimizer.state_dict(), buffer)
     return {STATE_ENTRY: torch.frombuffer(buffer.getbuffer(), dtype=torch.uint8)}
@@ -119,7 +123,7 @@ def unpack_state(packed: Tensor) -> dict[str, Any]:
 
 
 def check_optimizer(factory: OptimizerFactory, device: torch.device) -> None:
-    """Refuse an optimiser that cannot take a step, or that goes on differently after its state has been restored."""
+    """Reject an optimiser that cannot take a step, or that behaves differently after its state is restored."""
     steps = range(_TRIAL_STEPS)
     middle = _TRIAL_STEPS // 2
     with leave_no_trace():
@@ -133,14 +137,14 @@ def check_optimizer(factory: OptimizerFactory, device: torch.device) -> None:
                 "without a closure, and for weights of any shape. Choose an optimiser that works in this way."
             ) from error
         copies = [nn.Parameter(weight.detach().clone()) for weight in weights]
-        resumed = _build_for_trial(factory, copies)
+        resumed_optimizer = _build_for_trial(factory, copies)
         advice = (
             "so a run could not resume exactly. Keep all that changes in self.state or self.param_groups, as tensors "
             "and plain Python values, and draw random numbers from PyTorch's default generator."
         )
         try:
-            resumed.load_state_dict(unpack_state(pack_state(optimizer)[STATE_ENTRY]))
-            _take_steps(resumed, copies, steps[middle:])
+            resumed_optimizer.load_state_dict(unpack_state(pack_state(optimizer)[STATE_ENTRY]))
+            _take_steps(resumed_optimizer, copies, steps[middle:])
         except Exception as error:
             raise ConfigError(f"The state_dict of your optimiser cannot be restored, {advice}") from error
         _take_steps(optimizer, weights, steps[middle:])
@@ -149,9 +153,9 @@ def check_optimizer(factory: OptimizerFactory, device: torch.device) -> None:
 
 
 def probe_optimizer(factory: OptimizerFactory, perturbation: float) -> Results:
-    """Yield the numbers that an optimiser is built with, and how it moves made-up weights.
+    """Yield an optimiser's hyperparameters, and its updates to synthetic weights.
 
-    The first show what only a long run would, such as a slightly slower average.
+    The hyperparameters reveal differences that only a long run would show, such as a slightly slower moving average.
     """
     weights = _make_trial_weights()
     for index, group in enumerate(_call_factory(factory, weights).param_groups):
@@ -160,12 +164,14 @@ def probe_optimizer(factory: OptimizerFactory, perturbation: float) -> Results:
             if numbers and all(type(number) in (int, float) for number in numbers):
                 yield f"{VALUES}: {key} of group {index}", str([float(number) for number in numbers])
     _take_steps(_build_for_trial(factory, weights), weights, range(_TRIAL_STEPS), perturbation)
-    moves = (weight.detach() - initial.detach() for weight, initial in zip(weights, _make_trial_weights(), strict=True))
-    yield f"{VALUES}: steps", tuple(moves)
+    updates = (
+        weight.detach() - initial.detach() for weight, initial in zip(weights, _make_trial_weights(), strict=True)
+    )
+    yield f"{VALUES}: steps", tuple(updates)
 
 
 def _make_trial_weights(device: torch.device | str = "cpu") -> list[nn.Parameter]:
-    """Return weights that are so small that float32 resolves their steps."""
+    """Return test weights that are small enough for float32 to resolve their updates."""
     return [nn.Parameter(0.01 * draw_noise(name, shape).to(device)) for name, (shape, _) in _TRIAL_WEIGHTS.items()]
 
 
@@ -180,8 +186,8 @@ def _take_steps(
 ) -> None:
     for step in steps:
         seed_generators()  # as in training, no step depends on what earlier ones have drawn
-        lull = 0.01 if step % 5 > 2 else 1.0  # some rules show only when gradients shrink, such as AMSGrad
+        gradient_scale = 0.01 if step % 5 > 2 else 1.0  # some rules show only when gradients shrink, such as AMSGrad
         for weight, (name, (shape, size)) in zip(weights, _TRIAL_WEIGHTS.items(), strict=True):
             direction = draw_noise(f"trend of {name}", shape) + draw_noise(f"{name} in step {step}", shape)
-            weight.grad = perturb(lull * size * direction, perturbation).to(weight.device)
+            weight.grad = perturb(gradient_scale * size * direction, perturbation).to(weight.device)
         optimizer.step()

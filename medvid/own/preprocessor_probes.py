@@ -29,7 +29,8 @@ from medvid_core.specs import ClipSpec, PreprocessorSpec, resolve
 
 PROBE_CASE_ID = "medvid's made-up video"
 
-_CLIP_FRAMES, _CLIP_SIZE = 8, (64, 96)
+_CLIP_FRAMES = 8
+_CLIP_SIZE = (64, 96)
 
 _VIDEO = ClipSpec(frames=16, size=(96, 128))
 
@@ -37,24 +38,24 @@ _ROUNDED_FRACTION = 0.01
 """In the perturbed video, this fraction of the pixels is off by one, as if another processor had rounded them."""
 
 
-def list_preprocessors(info: ModelInfo, further_streams: Sequence[str] = ()) -> list[str]:
-    """Return the full names of a model's preprocessor of videos, and of those that add its other streams to clips."""
+def list_preprocessors(info: ModelInfo, extra_streams: Sequence[str] = ()) -> list[str]:
+    """Return the full names of a model's video preprocessor, and of the preprocessors that add streams to its clips."""
     specs = list(registry().specs(PreprocessorSpec))
     names: list[str] = []
-    available = set(LOADED_STREAMS)
-    if chosen := info.preprocess.get("name"):
+    available_streams = set(LOADED_STREAMS)
+    if video_preprocessor := info.preprocess.get("name"):
         with suppress(PluginError):  # a model can be loaded and saved without it
-            available.update(registry().get(PreprocessorSpec, chosen).provides)
-            names.append(chosen)
-    needed = [*info.clip.streams, *further_streams]
-    while needed:
-        stream = needed.pop()
-        if stream not in available:
-            available.add(stream)
+            available_streams.update(registry().get(PreprocessorSpec, video_preprocessor).provides)
+            names.append(video_preprocessor)
+    needed_streams = [*info.clip.streams, *extra_streams]
+    while needed_streams:
+        stream = needed_streams.pop()
+        if stream not in available_streams:
+            available_streams.add(stream)
             for spec in specs:
                 if spec.run and stream in spec.provides:
                     names.append(_get_full_name(spec))
-                    needed += spec.requires
+                    needed_streams += spec.requires
     return list(dict.fromkeys(names))
 
 
@@ -63,14 +64,14 @@ def _get_full_name(spec: PreprocessorSpec) -> str:
 
 
 def probe_preprocessor(name: str, info: ModelInfo, perturbation: float) -> Results:
-    """Yield the streams that a preprocessor makes for a model."""
+    """Yield the streams that a preprocessor computes for a model, from a synthetic clip or video."""
     spec = registry().get(PreprocessorSpec, name)
     settings = dict(info.preprocess)
     if settings.pop("name", "") != name:
         yield from _probe_on_clip(spec, info, perturbation)
         return
     variants = {"settings": settings}
-    if spec.trial:  # the model's own settings may need what a made-up video lacks, such as a person
+    if spec.trial:  # the model's own settings may need what a synthetic video lacks, such as a person
         variants["trial settings"] = {**settings, **spec.trial}
     for variant, values in variants.items():
         with suppress(Exception):
@@ -79,20 +80,24 @@ def probe_preprocessor(name: str, info: ModelInfo, perturbation: float) -> Resul
 
 
 def _probe_on_clip(spec: PreprocessorSpec, info: ModelInfo, perturbation: float) -> Results:
-    computable = {stream for other in registry().specs(PreprocessorSpec) if other.run for stream in other.provides}
-    drawn = [stream for stream in spec.requires if stream not in computable]
-    clip = ClipSpec(frames=_CLIP_FRAMES, size=_CLIP_SIZE, channels=info.clip.channels, streams=("video", *drawn))
+    computable_streams = {
+        stream for other in registry().specs(PreprocessorSpec) if other.run for stream in other.provides
+    }
+    synthetic_streams = [stream for stream in spec.requires if stream not in computable_streams]
+    clip = ClipSpec(
+        frames=_CLIP_FRAMES, size=_CLIP_SIZE, channels=info.clip.channels, streams=("video", *synthetic_streams)
+    )
     batch = make_batch(1, clip, info.outputs)
     batch["video"] = perturb(batch["video"], perturbation)
     sample = tree_map(lambda values: values[0], batch, is_leaf=lambda value: isinstance(value, list))
-    for step in plan_steps(registry(), spec.requires, drawn):
+    for step in plan_steps(registry(), spec.requires, synthetic_streams):
         sample = step(sample)
     sample = resolve(spec.run)(sample, resolve(spec.config)())
     yield f"{VALUES}: clip", _summarise_streams({stream: sample[stream] for stream in ("video", *spec.provides)})
 
 
 class _SingleProcess:
-    """Stands in for the accelerator: one process may take a fingerprint without the others."""
+    """A placeholder for the accelerator, so that one process can take a fingerprint without the others."""
 
     num_processes = 1
     process_index = local_process_index = 0
@@ -131,7 +136,7 @@ def _summarise_streams(streams: Mapping[str, Any]) -> tuple[Result, ...]:
 
 
 def make_probe_case(streams: Collection[str], is_perturbed: bool = False) -> Case:
-    """Return a made-up video, with masks and joints if these are among the ``streams``."""
+    """Return a synthetic case, with masks and joints if these are among the ``streams``."""
     sources = {"video": Source(reader=f"{__name__}:draw_frames", options=is_perturbed)}
     if "mask" in streams:
         sources["mask"] = Source(reader=f"{__name__}:draw_masks", values=(0, 1))
@@ -141,7 +146,7 @@ def make_probe_case(streams: Collection[str], is_perturbed: bool = False) -> Cas
 
 
 def draw_frames(source: Source, frames: Sequence[int]) -> Array:
-    """Return frames of the made-up video, uint8 [T,H,W,3]."""
+    """Return frames of the synthetic video, uint8 [T,H,W,3]."""
     return _draw_video(source.options)[list(frames)]
 
 
@@ -155,12 +160,12 @@ def _draw_video(is_perturbed: bool) -> Array:
 
 
 def draw_masks(source: Source, frames: Sequence[int]) -> Array:
-    """Return masks of the made-up video, uint8 [T,H,W]."""
+    """Return masks of the synthetic video, uint8 [T,H,W]."""
     return (draw_blobs("mask", 1, _VIDEO, 1)[0, :, 0] > 0).byte().numpy()[list(frames)]
 
 
 def draw_joints(source: Source, frames: Sequence[int]) -> Array:
-    """Return 17 points in the made-up video, float32 [T,17,2], in pixels."""
+    """Return 17 keypoints in the synthetic video, float32 [T,17,2], in pixels."""
     height, width = _VIDEO.size
     points = draw_noise("joints", (17, 2)) + 0.1 * draw_noise("motion of joints", (_VIDEO.frames, 17, 2))
     return (points.sigmoid() * torch.tensor([width, height])).numpy()[list(frames)]

@@ -17,137 +17,140 @@ from medvid_core.tasks import masks_of, task_of
 _FPS = 25.0
 
 _BLOB_GRID = (5, 5)
-"""Frames and masks are smooth between so many random values."""
+"""Synthetic frames and masks are interpolated from a grid of random values of this size."""
 
 _AREA_GROWTH = 1.25
-"""From one frame to the next; see `_make_growing_batch`."""
+"""The factor by which the disc's area grows from one frame to the next; see `_make_growing_batch`."""
 
 type Example = tuple[dict[str, Tensor], dict[str, Any]]
 """Predictions, and their batch."""
 
 
-def make_batch(clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec], is_empty: bool = False) -> dict[str, Any]:
+def make_batch(num_clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec], is_empty: bool = False) -> dict[str, Any]:
     """Return a `Batch` in which all classes occur or, if it ``is_empty``, only the first."""
     frames = clip.frames
-    frame_index = torch.arange(frames).repeat(clips, 1)
+    frame_index = torch.arange(frames).repeat(num_clips, 1)
     batch: dict[str, Any] = {
-        "video": _draw_video("video", clips, clip, clip.channels),
-        "frame_real": torch.ones(clips, frames, dtype=torch.bool),
-        "mask": torch.full((clips, frames, *clip.size), UNLABELLED),
-        "mask_labelled": torch.zeros(clips, frames, dtype=torch.bool),
+        "video": _draw_video("video", num_clips, clip, clip.channels),
+        "frame_real": torch.ones(num_clips, frames, dtype=torch.bool),
+        "mask": torch.full((num_clips, frames, *clip.size), UNLABELLED),
+        "mask_labelled": torch.zeros(num_clips, frames, dtype=torch.bool),
         "targets": {},
         "frame_targets": {},
         "history": {},
-        "affine": torch.eye(3).repeat(clips, 1, 1),
-        "source_size": torch.tensor(clip.size).repeat(clips, 1),
+        "affine": torch.eye(3).repeat(num_clips, 1, 1),
+        "source_size": torch.tensor(clip.size).repeat(num_clips, 1),
         "frame_index": frame_index,
-        "case_id": [f"case {index}" for index in range(clips)],
-        "group_id": [f"patient {index}" for index in range(clips)],
-        "fps": torch.full((clips,), _FPS),
+        "case_id": [f"case {index}" for index in range(num_clips)],
+        "group_id": [f"patient {index}" for index in range(num_clips)],
+        "fps": torch.full((num_clips,), _FPS),
         "time_s": frame_index.double() / _FPS,
-        "spacing": torch.tensor([0.5, 0.75]).repeat(clips, 1),
+        "spacing": torch.tensor([0.5, 0.75]).repeat(num_clips, 1),
     }
     for stream in clip.streams:
         if stream not in batch:
-            batch[stream] = _draw_stream(stream, clips, clip)
+            batch[stream] = _draw_stream(stream, num_clips, clip)
     for output in outputs:
         _add_target(batch, output, clip, is_empty)
-    batch["targets_present"] = {name: torch.ones(clips, dtype=torch.bool) for name in batch["targets"]}
+    batch["targets_present"] = {name: torch.ones(num_clips, dtype=torch.bool) for name in batch["targets"]}
     batch["frame_targets_present"] = {
         name: torch.ones_like(target, dtype=torch.bool) for name, target in batch["frame_targets"].items()
     }
     return batch
 
 
-def draw_blobs(name: str, clips: int, clip: ClipSpec, channels: int) -> Tensor:
+def draw_blobs(name: str, num_clips: int, clip: ClipSpec, channels: int) -> Tensor:
     """Return smooth images [B,T,C,H,W] that change a little from frame to frame."""
-    still = draw_noise(name, (clips, 1, channels, *_BLOB_GRID))
-    motion = draw_noise(f"motion of {name}", (clips, clip.frames, channels, *_BLOB_GRID))
+    still = draw_noise(name, (num_clips, 1, channels, *_BLOB_GRID))
+    motion = draw_noise(f"motion of {name}", (num_clips, clip.frames, channels, *_BLOB_GRID))
     images = F.interpolate((still + 0.3 * motion).flatten(0, 1).double(), clip.size, mode="bilinear")
-    return torch.unflatten(images.float(), 0, (clips, clip.frames))
+    return torch.unflatten(images.float(), 0, (num_clips, clip.frames))
 
 
-def _draw_video(name: str, clips: int, clip: ClipSpec, channels: int) -> Tensor:
-    blobs = draw_blobs(name, clips, clip, channels)
+def _draw_video(name: str, num_clips: int, clip: ClipSpec, channels: int) -> Tensor:
+    blobs = draw_blobs(name, num_clips, clip, channels)
     return 1.5 * blobs + 0.5 * draw_noise(f"texture of {name}", blobs.shape)
 
 
-def _draw_stream(name: str, clips: int, clip: ClipSpec) -> Tensor:
-    """Return one of the streams that medvid's preprocessors make. Any other is taken to be a number for each clip."""
+def _draw_stream(name: str, num_clips: int, clip: ClipSpec) -> Tensor:
+    """Return a synthetic stream of a built-in preprocessor. An unknown stream gets one number per clip."""
     if name == "flow":
-        return _draw_video(name, clips, clip, 2)
+        return _draw_video(name, num_clips, clip, 2)
     if name == "person_mask":
-        return (draw_blobs(name, clips, clip, 1) > 0).float()
+        return (draw_blobs(name, num_clips, clip, 1) > 0).float()
     if name == "joints":
-        return draw_noise(name, (clips, clip.frames, 17, 2)).sigmoid()
-    return draw_noise(name, (clips, 1))
+        return draw_noise(name, (num_clips, clip.frames, 17, 2)).sigmoid()
+    return draw_noise(name, (num_clips, 1))
 
 
 def _add_target(batch: dict[str, Any], output: OutputSpec, clip: ClipSpec, is_empty: bool) -> None:
-    task, name = task_of(output), output.name
-    clips, classes = len(batch["video"]), len(output.classes)
-    used_classes = 1 if is_empty else max(2, classes)
+    """Add synthetic labels for one output to a batch."""
+    task = task_of(output)
+    name = output.name
+    num_clips = len(batch["video"])
+    num_classes = len(output.classes)
+    num_used_classes = 1 if is_empty else max(2, num_classes)
     if task.belongs_to == "pixel":
-        batch["mask"] = draw_blobs("mask", clips, clip, used_classes).max(2).indices
+        batch["mask"] = draw_blobs("mask", num_clips, clip, num_used_classes).max(2).indices
         batch["mask"][0, 0, :2] = UNLABELLED
         batch["mask_labelled"] = batch["frame_real"].clone()
     elif task.located:
-        batch["frame_targets"][name] = draw_noise("points", (clips, clip.frames, classes, 2)).sigmoid()
+        batch["frame_targets"][name] = draw_noise("points", (num_clips, clip.frames, num_classes, 2)).sigmoid()
     elif task.belongs_to == "frame":
-        batch["frame_targets"][name] = _draw_classes((clips, clip.frames), used_classes).float()
+        batch["frame_targets"][name] = _draw_classes((num_clips, clip.frames), num_used_classes).float()
     elif task.numeric:
-        numbers = _to_unit(output, draw_noise("numbers", (clips, classes)))
+        numbers = _destandardise(output, draw_noise("numbers", (num_clips, num_classes)))
         batch["targets"][name] = numbers.squeeze(1)
-        batch["history"][name] = draw_noise("history", (clips, 8, 2)).abs().cumsum(1)
+        batch["history"][name] = draw_noise("history", (num_clips, 8, 2)).abs().cumsum(1)
     elif task.several:
-        batch["targets"][name] = _draw_classes((clips, classes), min(2, used_classes)).float()
+        batch["targets"][name] = _draw_classes((num_clips, num_classes), min(2, num_used_classes)).float()
     else:
-        batch["targets"][name] = _draw_classes((clips,), used_classes)
+        batch["targets"][name] = _draw_classes((num_clips,), num_used_classes)
 
 
 def _draw_classes(shape: tuple[int, ...], classes: int) -> Tensor:
-    """Return class indices in a random order. The first class is the most frequent, so that imbalance shows."""
+    """Return shuffled class indices. The first class is the most frequent, so that class weighting has an effect."""
     ranks = draw_noise("classes", (math.prod(shape),)).argsort(stable=True)
     return (ranks % (classes + 1) % classes).reshape(shape)
 
 
-def _to_unit(output: OutputSpec, standardised: Tensor) -> Tensor:
+def _destandardise(output: OutputSpec, standardised: Tensor) -> Tensor:
     if not output.scale:
         return standardised
     return torch.tensor(output.center) + torch.tensor(output.scale) * standardised
 
 
-def make_examples(clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> Iterator[Example]:
-    """Yield poor and good predictions, confident ones where there is nothing to find, and some of small structures."""
+def make_examples(num_clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> Iterator[Example]:
+    """Yield random predictions, good ones, confident ones for empty labels, and good ones for small structures."""
     for accuracy, is_empty in ((0.0, False), (3.0, False), (12.0, True)):
-        batch = make_batch(clips, clip, outputs, is_empty)
+        batch = make_batch(num_clips, clip, outputs, is_empty)
         yield _predict_all(outputs, batch, accuracy), batch
     if masks_of(outputs):
-        batch = _make_growing_batch(clips, clip, outputs)
+        batch = _make_growing_batch(num_clips, clip, outputs)
         yield _predict_all(outputs, batch, 3.0), batch
 
 
-def make_edge_cases(clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> Iterator[Example]:
-    """Yield what metrics have special rules for: only misses, only false alarms, and structures of any size."""
-    full = make_batch(clips, clip, outputs)
-    empty = make_batch(clips, clip, outputs, is_empty=True)
+def make_edge_cases(num_clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> Iterator[Example]:
+    """Yield the edge cases of metrics: only false negatives, only false positives, and structures of all sizes."""
+    full = make_batch(num_clips, clip, outputs)
+    empty = make_batch(num_clips, clip, outputs, is_empty=True)
     yield _predict_all(outputs, empty, 12.0), full
     yield _predict_all(outputs, full, 12.0), empty
     if masks_of(outputs):
-        batch = _make_growing_batch(clips, replace(clip, frames=12, size=(64, 64)), outputs)
+        batch = _make_growing_batch(num_clips, replace(clip, frames=12, size=(64, 64)), outputs)
         shifted = {**batch, "mask": batch["mask"].roll(1, dims=-1)}
         yield _predict_all(outputs, shifted, 12.0), batch
 
 
-def _make_growing_batch(clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
-    """Return a batch with one disc in each frame. It begins as one pixel and grows, so that limits on areas show."""
-    batch = make_batch(clips, clip, outputs)
+def _make_growing_batch(num_clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
+    """Return a batch with one disc per frame. It starts as one pixel and grows, which reveals thresholds on area."""
+    batch = make_batch(num_clips, clip, outputs)
     masks = masks_of(outputs)
     assert masks is not None
     rows, columns = (torch.arange(side) - side // 2 for side in clip.size)
     distances = rows.unsqueeze(1) ** 2 + columns**2
     ranks = distances.flatten().argsort(stable=True).argsort().reshape(clip.size)
-    frame_index = torch.arange(clips * clip.frames).reshape(clips, clip.frames, 1, 1)
+    frame_index = torch.arange(num_clips * clip.frames).reshape(num_clips, clip.frames, 1, 1)
     areas = _AREA_GROWTH ** frame_index.double()
     classes = 1 + frame_index % max(1, len(masks.classes) - 1)
     batch["mask"] = classes * (ranks < areas)
@@ -159,8 +162,9 @@ def _predict_all(outputs: Sequence[OutputSpec], batch: dict[str, Any], accuracy:
 
 
 def _predict(output: OutputSpec, batch: dict[str, Any], accuracy: float) -> Tensor:
-    """Return a network's output: noise, whose logits are moved by ``accuracy`` towards the target."""
-    task, name = task_of(output), output.name
+    """Return a synthetic network output: noise, shifted towards the target by ``accuracy`` (in logits)."""
+    task = task_of(output)
+    name = output.name
     noise = 2 * draw_noise("prediction", task.shape(output, tuple(batch["video"].shape)))
     if task.belongs_to == "pixel":
         classes = torch.arange(noise.shape[2]) if noise.shape[2] > 1 else torch.ones(1)
@@ -170,12 +174,13 @@ def _predict(output: OutputSpec, batch: dict[str, Any], accuracy: float) -> Tens
     if task.located:
         return target + 0.1 * noise / (1 + accuracy)
     if task.numeric:
-        error = _to_unit(output, noise / (1 + accuracy)) - _to_unit(output, 0 * noise)
+        error = _destandardise(output, noise / (1 + accuracy)) - _destandardise(output, 0 * noise)
         return target.reshape(noise.shape) + error
     if task.alarms:  # scores may be errors, which are positive
         return noise.abs() + accuracy * target
     if target.shape != noise.shape:
-        indices, target = torch.arange(noise.shape[-1]), target.unsqueeze(-1)
+        indices = torch.arange(noise.shape[-1])
+        target = target.unsqueeze(-1)
         has_grades = len(indices) < len(output.classes)  # logit k then means "above grade k"
         target = target > indices if has_grades else target == indices
     return noise + accuracy * (2 * target - 1)

@@ -1,4 +1,8 @@
-"""Run a network, a loss or a metric on fixed inputs, on the CPU. Only copies are touched."""
+"""Probes: run a copy of a network, a loss or a metric on fixed inputs, on the CPU, and yield named results.
+
+`medvid.own.sketches` reduces the results to a fingerprint. Stored fingerprints depend on the inputs and on the results'
+names, so any change to them needs a new ``PROBE_VERSION``.
+"""
 
 import inspect
 import math
@@ -25,11 +29,12 @@ from medvid_core.optional_methods import find_methods
 from medvid_core.specs import ClipSpec, MetricSpec, OutputSpec
 from medvid_core.tasks import masks_of
 
-_STEPS = (0, 30, 300, 3000, 9999)
-"""Code that is told the step is tried at these, of 10,000. A warm-up of any usual length includes one of them."""
+_PROBE_STEPS = (0, 30, 300, 3000, 9999)
+"""Code with a ``before_step`` is probed at these steps of 10,000. Any usual warm-up includes one of them."""
 
-_SMALL_SIDE, _MOST_FRAMES = 64, 32
-"""A network gets a long clip of small frames, and a short clip of whole frames. Both together cost little."""
+# A network gets a long clip of small frames, and a short clip of full-size frames. Both together cost little.
+_SMALL_SIDE = 64
+_MAX_FRAMES = 32
 
 _SCORED_CLIP = ClipSpec(frames=4, size=(32, 32))
 
@@ -53,32 +58,32 @@ def strip_compiled(name: str) -> str:
 
 def probe_trained_network(network: nn.Module, perturbation: float) -> Results:
     """Yield what a network predicts with its own weights."""
-    copied = _copy_to_cpu(network)
-    _perturb_parameters(copied, perturbation)
-    yield from _probe_evaluation(copied, perturbation)
+    network_copy = _copy_to_cpu(network)
+    _perturb_parameters(network_copy, perturbation)
+    yield from _probe_evaluation(network_copy, perturbation)
 
 
 def probe_architecture(network: nn.Module, perturbation: float, with_training: bool = True) -> Results:
-    """Yield what a network computes with fixed noise as its weights, so that branches that start at zero show."""
+    """Yield what a network computes with fixed noise as its weights, so that zero-initialised branches count too."""
     yield from probe_layout(network)
-    copied = _copy_to_cpu(network)
-    _fill_with_noise(copied.state_dict(keep_vars=True))
-    _perturb_parameters(copied, perturbation)
-    yield from _probe_evaluation(copied, perturbation)
+    network_copy = _copy_to_cpu(network)
+    _fill_with_noise(network_copy.state_dict(keep_vars=True))
+    _perturb_parameters(network_copy, perturbation)
+    yield from _probe_evaluation(network_copy, perturbation)
     if with_training:
-        for step in _announce_steps(copied):
-            yield from _probe_training(copied, step, perturbation)
+        for step in _announce_steps(network_copy):
+            yield from _probe_training(network_copy, step, perturbation)
 
 
 def _copy_to_cpu(network: nn.Module) -> nn.Module:
-    copied = copy_module(network).cpu()
-    choose_backends(copied, torch.device("cpu"), trained=True)
-    return copied
+    network_copy = copy_module(network).cpu()
+    choose_backends(network_copy, torch.device("cpu"), trained=True)
+    return network_copy
 
 
 @torch.no_grad()
 def _fill_with_noise(tensors: Mapping[str, Any]) -> None:
-    """Give weights values that let a signal pass: matrices keep its variance, and factors and variances are near 1."""
+    """Fill weights with noise that lets a signal pass: matrices keep its variance; scales and variances are near 1."""
     for name, tensor in tensors.items():
         if not isinstance(tensor, Tensor) or not tensor.is_floating_point() or not tensor.numel():
             continue
@@ -99,42 +104,44 @@ def _perturb_parameters(module: nn.Module, perturbation: float) -> None:
 
 
 def _announce_steps(listener: object) -> Iterator[int]:
-    """Yield steps, after telling a network or a loss of each. One that does not listen needs only one.
+    """Yield each probe step after calling ``before_step`` of a network or loss, or one step if it has none.
 
-    Like any trial, this calls no ``after_step``, which may log or save.
+    ``after_step`` is never called, since it may log or save files.
     """
     methods = find_methods(listener)
-    for step in _STEPS if methods.before_step else _STEPS[:1]:
-        methods.announce_step(step, _STEPS[-1] + 1)
+    steps = _PROBE_STEPS if methods.before_step else _PROBE_STEPS[:1]
+    for step in steps:
+        methods.announce_step(step, _PROBE_STEPS[-1] + 1)
         yield step
 
 
-def _run_on_clips(network: nn.Module, clips: int, perturbation: float) -> Iterator[tuple[ClipSpec, dict[str, Any]]]:
-    """Yield the cheap clips that a network takes, with its outputs. If it takes none, it gets its own clip."""
+def _run_on_clips(network: nn.Module, num_clips: int, perturbation: float) -> Iterator[tuple[ClipSpec, dict[str, Any]]]:
+    """Yield each reduced clip that a network accepts, with its outputs. If it accepts none, use its training clip."""
     info = describe(network)
-    whole = info.trained_clip
-    small_side = math.ceil(_SMALL_SIDE / whole.multiple) * whole.multiple
-    small_size = (min(whole.size[0], small_side), min(whole.size[1], small_side))
-    long = replace(whole, frames=min(whole.frames, _MOST_FRAMES), size=small_size)
-    short = replace(whole, frames=min(whole.frames, 2))
+    full_clip = info.trained_clip
+    small_side = math.ceil(_SMALL_SIDE / full_clip.multiple) * full_clip.multiple
+    small_size = (min(full_clip.size[0], small_side), min(full_clip.size[1], small_side))
+    long_clip = replace(full_clip, frames=min(full_clip.frames, _MAX_FRAMES), size=small_size)
+    short_clip = replace(full_clip, frames=min(full_clip.frames, 2))
 
     def run(clip: ClipSpec) -> dict[str, Any]:
-        batch = make_batch(clips, clip, info.outputs)
+        batch = make_batch(num_clips, clip, info.outputs)
         return dict(network({**batch, "video": perturb(batch["video"], perturbation)}))
 
     has_run = False
-    for clip in (long,) if small_size == whole.size else (long, short):
+    reduced_clips = [long_clip] if small_size == full_clip.size else [long_clip, short_clip]
+    for clip in reduced_clips:
         try:
             outputs = run(clip)
-        except Exception:  # libraries refuse a shape with any kind of error
+        except Exception:  # libraries reject a shape with any kind of error
             continue
         has_run = True
         yield clip, outputs
     if not has_run:
-        yield whole, run(whole)
+        yield full_clip, run(full_clip)
 
 
-def _name_clip(clip: ClipSpec) -> str:
+def _format_clip_shape(clip: ClipSpec) -> str:
     return "x".join(map(str, (clip.frames, *clip.size)))
 
 
@@ -149,9 +156,9 @@ def _name_float_tensors(outputs: Mapping[str, Any]) -> Iterator[tuple[str, Tenso
 def _probe_evaluation(network: nn.Module, perturbation: float) -> Results:
     info = describe(network)
     for clip, outputs in _run_on_clips(network.eval(), 1, perturbation):
-        yield f"{EVALUATION}: {_name_clip(clip)}", tuple(outputs[output.name] for output in info.outputs)
+        yield f"{EVALUATION}: {_format_clip_shape(clip)}", tuple(outputs[output.name] for output in info.outputs)
     stage = getattr(network, "temporal_stage", None)
-    if isinstance(stage, nn.Module) and is_changed(stage):  # it corrects only masks that are steady
+    if isinstance(stage, nn.Module) and is_changed(stage):  # temporal refinement acts only on steady masks
         clip = replace(_SCORED_CLIP, frames=8)
         masks = masks_of(info.outputs)
         logits = 4 * draw_blobs("stage", 1, replace(clip, frames=1), len(masks.classes) if masks else 1)
@@ -162,7 +169,7 @@ def _probe_evaluation(network: nn.Module, perturbation: float) -> Results:
 
 @torch.enable_grad()
 def _probe_training(network: nn.Module, step: int, perturbation: float) -> Results:
-    """Yield the outputs, their gradient, in which a frozen layer or a ``detach`` shows, and the updated buffers."""
+    """Yield the outputs, the updated buffers, and the gradients, which reveal a frozen layer or a ``detach``."""
     clip, outputs = next(_run_on_clips(network.train(), 2, perturbation))
     tensors = list(_name_float_tensors(outputs))
     network.zero_grad()
@@ -171,7 +178,7 @@ def _probe_training(network: nn.Module, step: int, perturbation: float) -> Resul
         objective.backward()  # type: ignore[no-untyped-call]
     parameters = network.named_parameters()
     gradients = {strip_compiled(name): weight.grad for name, weight in parameters if weight.grad is not None}
-    details = f"{_name_clip(clip)}, step {step}"
+    details = f"{_format_clip_shape(clip)}, step {step}"
     dense_gradients = ((name, gradient.to_dense()) for name, gradient in gradients.items())
     state = network.state_dict(keep_vars=True).items()
     buffers = ((strip_compiled(name), value) for name, value in state if _is_float_buffer(value))
@@ -187,14 +194,16 @@ def _is_float_buffer(value: object) -> bool:
 def run_training_steps(
     network: nn.Module, loss: Loss, streams: tuple[str, ...]
 ) -> Iterator[tuple[nn.Module, dict[str, Any], dict[str, Any]]]:
-    """Yield a copy of a network, its outputs in training and their batch, after telling it and a loss of each step."""
-    copied = _copy_to_cpu(network).train()
-    listeners = [find_methods(copied), find_methods(inspect.unwrap(loss))]
-    for step in _STEPS if any(methods.before_step for methods in listeners) else _STEPS[:1]:
+    """Yield a copy of a network, its training outputs and their batch, at each probe step; see `_announce_steps`."""
+    network_copy = _copy_to_cpu(network).train()
+    listeners = [find_methods(network_copy), find_methods(inspect.unwrap(loss))]
+    steps = _PROBE_STEPS if any(methods.before_step for methods in listeners) else _PROBE_STEPS[:1]
+    for step in steps:
         for methods in listeners:
-            methods.announce_step(step, _STEPS[-1] + 1)
-        clip, outputs = next(_run_on_clips(copied, 2, 0.0))
-        yield copied, outputs, make_batch(2, replace(clip, streams=(*clip.streams, *streams)), describe(copied).outputs)
+            methods.announce_step(step, _PROBE_STEPS[-1] + 1)
+        clip, outputs = next(_run_on_clips(network_copy, 2, 0.0))
+        clip_with_streams = replace(clip, streams=(*clip.streams, *streams))
+        yield network_copy, outputs, make_batch(2, clip_with_streams, describe(network_copy).outputs)
 
 
 def find_training_outputs(network: nn.Module) -> tuple[ClipSpec, dict[str, Any]]:
@@ -208,57 +217,62 @@ def probe_loss(
     loss: Loss,
     outputs: tuple[OutputSpec, ...],
     streams: tuple[str, ...],
-    like: tuple[ClipSpec, dict[str, Any]] | None,
+    reference_outputs: tuple[ClipSpec, dict[str, Any]] | None,
     perturbation: float,
 ) -> Results:
     """Yield the values of a loss, and its gradients.
 
     Args:
-        loss: as it was built.
-        outputs: those for which it was built.
+        loss: the built loss.
+        outputs: the outputs for which it was built.
         streams: see `LossSpec.streams`.
-        like: from `find_training_outputs`, for a loss that may read further outputs. Only their shapes count.
+        reference_outputs: the result of `find_training_outputs`, for a loss that may read extra outputs. Only their
+            shapes are used.
         perturbation: see `Probe`.
     """
-    copied = copy_loss(loss)
-    module = getattr(copied, "__wrapped__", copied)
+    loss_copy = copy_loss(loss)
+    module = getattr(loss_copy, "__wrapped__", loss_copy)
     if isinstance(module, nn.Module):
         _fill_with_noise({name: weight for name, weight in module.cpu().named_parameters() if weight.requires_grad})
     has_layers = isinstance(module, nn.Module) and any(weight.ndim > 1 for weight in module.parameters())
-    clips, clip = (2, like[0]) if like else (_count_clips(outputs), _SCORED_CLIP)
-    examples = list(make_examples(clips, replace(clip, streams=(*clip.streams, *streams)), outputs))
-    for step in _announce_steps(module if find_methods(module).has_stages else copied):
+    num_clips = 2 if reference_outputs else _count_clips(outputs)
+    clip = reference_outputs[0] if reference_outputs else _SCORED_CLIP
+    examples = list(make_examples(num_clips, replace(clip, streams=(*clip.streams, *streams)), outputs))
+    listener = module if find_methods(module).has_stages else loss_copy
+    for step in _announce_steps(listener):
         values = []
         gradients: list[tuple[str, Tensor]] = []
         for index, (predictions, batch) in enumerate(examples):
-            if like:
-                predictions = _complete_outputs(predictions, like[1])
+            if reference_outputs:
+                predictions = _complete_outputs(predictions, reference_outputs[1])
             inputs = tree_map_only(Tensor, lambda tensor: _make_leaf(tensor, perturbation), predictions)
-            value = _compute_mean_loss(copied, inputs, batch)
+            value = _compute_mean_loss(loss_copy, inputs, batch)
             if value.requires_grad:
                 value.backward()  # type: ignore[no-untyped-call]
             values.append(value)
             leaves = _name_float_tensors(inputs)
             gradients += [(f"{index} {name}", leaf.grad) for name, leaf in leaves if leaf.grad is not None]
-        details = f"{clips}x{_name_clip(clip)}, {len(tree_leaves(inputs))} outputs, step {step}"
+        details = f"{num_clips}x{_format_clip_shape(clip)}, {len(tree_leaves(inputs))} outputs, step {step}"
         gradient = sum_buckets(gradients)
         yield f"{VALUES}: {details}", (torch.stack(values), LayerGradient(gradient) if has_layers else gradient)
 
 
 def _count_clips(outputs: tuple[OutputSpec, ...]) -> int:
-    """Return how many clips show every class, and place a threshold. Masks have enough pixels in a few."""
+    """Return how many clips are needed to cover every class and reveal a threshold. For masks, a few are enough."""
     return 3 if masks_of(outputs) else max(64, *(2 * len(output.classes) for output in outputs))
 
 
-def _complete_outputs(predictions: Mapping[str, Tensor], like: Mapping[str, Any]) -> dict[str, Any]:
-    """Return outputs like a network's: the predictions where they have its shapes, and otherwise noise."""
-    count = iter(range(len(tree_leaves(like))))
+def _complete_outputs(predictions: Mapping[str, Tensor], reference_outputs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return outputs shaped like the reference: the predictions where their shapes match, and otherwise noise."""
+    indices = iter(range(len(tree_leaves(reference_outputs))))
 
     def imitate(tensor: Tensor) -> Tensor:
-        return draw_noise(f"output {next(count)}", tensor.shape) if tensor.is_floating_point() else tensor
+        return draw_noise(f"output {next(indices)}", tensor.shape) if tensor.is_floating_point() else tensor
 
-    outputs = {name: tree_map_only(Tensor, imitate, like[name]) for name in sorted(like)}
-    return outputs | {name: tensor for name, tensor in predictions.items() if tensor.shape == like[name].shape}
+    outputs = {name: tree_map_only(Tensor, imitate, reference_outputs[name]) for name in sorted(reference_outputs)}
+    return outputs | {
+        name: tensor for name, tensor in predictions.items() if tensor.shape == reference_outputs[name].shape
+    }
 
 
 def _make_leaf(tensor: Tensor, perturbation: float) -> Tensor:
@@ -274,15 +288,18 @@ def _compute_mean_loss(loss: Loss, outputs: Mapping[str, Any], batch: Any) -> Te
 
 def probe_metric(spec: MetricSpec, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:
     """Yield the columns of a metric, with their values."""
-    scored = tuple(output for output in outputs if output.task in spec.tasks)
-    metric = call(spec.build, "outputs", scored)
+    scored_outputs = tuple(output for output in outputs if output.task in spec.tasks)
+    metric = call(spec.build, "outputs", scored_outputs)
     metric.name = spec.name
-    clips = _count_clips(scored)
-    examples = [*make_examples(clips, _SCORED_CLIP, scored), *make_edge_cases(clips, _SCORED_CLIP, scored)]
+    num_clips = _count_clips(scored_outputs)
+    examples = [
+        *make_examples(num_clips, _SCORED_CLIP, scored_outputs),
+        *make_edge_cases(num_clips, _SCORED_CLIP, scored_outputs),
+    ]
     for index, (predictions, batch) in enumerate(examples):
-        with suppress(Exception):  # a metric may refuse labels of only one class
+        with suppress(Exception):  # a metric may reject labels of only one class
             summary = metric({name: perturb(values, perturbation) for name, values in predictions.items()}, batch)
-            defined = {column: value for column, value in summary.items() if math.isfinite(value)}
-            yield f"{VALUES}: columns, example {index}", repr(sorted(defined))
-            for column, value in defined.items():
+            finite_values = {column: value for column, value in summary.items() if math.isfinite(value)}
+            yield f"{VALUES}: columns, example {index}", repr(sorted(finite_values))
+            for column, value in finite_values.items():
                 yield f"{VALUES}: {column}, example {index}", torch.tensor(value)

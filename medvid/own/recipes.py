@@ -1,4 +1,4 @@
-"""Record the recipe of a derived model with a run, and notice an edit: a resumed run reads only its stored settings."""
+"""Record a derived model's recipe with a run, and detect later edits, which a resumed run would silently ignore."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -15,16 +15,16 @@ def record_recipe(model: ModelSpec) -> dict[str, Any]:
     """Return the entry ``derived_model`` of a run's record; empty for a model that is not derived."""
     if not model.base:
         return {}
-    provided = registry().find("model", registry().name_of("model", model))
+    registration = registry().find("model", registry().name_of("model", model))
     settings = {f"model.{name}": default for name, default in model.added_settings.items()} | dict(model.overrides)
     recipe = {key: format_value(value) for key, value in settings.items()}
-    return {"name": provided.full_name, "version": provided.version, "recipe": recipe}
+    return {"name": registration.full_name, "version": registration.version, "recipe": recipe}
 
 
 def describe_changed_recipe(record: Mapping[str, Any]) -> str:
-    """Say how a run's derived model has been edited, apart from what the user has overridden; empty if it has not.
+    """Describe how the recipe of a run's derived model has changed, or return "". Overridden settings are skipped.
 
-    A model that is not there is not compared, and neither is one whose plugin has had a new version.
+    The model is not compared if it is unavailable, or if the version of its plugin has changed.
     """
     stored = record.get("derived_model")
     if not stored or not is_present("model", stored["name"]):
@@ -35,12 +35,14 @@ def describe_changed_recipe(record: Mapping[str, Any]) -> str:
         return ""
     origins = read_origins(record)
     for key in sorted({*stored["recipe"], *current["recipe"]}.difference(SCORING_KEYS)):
-        before = stored["recipe"].get(key)
-        now = current["recipe"].get(key)
-        if before != now and not origins.get(key, DEFAULT).is_users:
-            return f"was trained when {name} had {_spell(key, before)}, and now it has {_spell(key, now)}."
+        stored_value = stored["recipe"].get(key)
+        current_value = current["recipe"].get(key)
+        if stored_value != current_value and not origins.get(key, DEFAULT).is_from_user:
+            stored_setting = _format_setting(key, stored_value)
+            current_setting = _format_setting(key, current_value)
+            return f"was trained when {name} had {stored_setting}, and now it has {current_setting}."
     return ""
 
 
-def _spell(key: str, value: str | None) -> str:
+def _format_setting(key: str, value: str | None) -> str:
     return f"no {key}" if value is None else f"{key}={value}"

@@ -1,4 +1,4 @@
-"""Check that a network which is built again, and given the weights of another, computes what that one does."""
+"""Check that a network that is rebuilt and loaded from a ``state_dict`` computes the same as the original."""
 
 import copy
 import random
@@ -16,11 +16,11 @@ from medvid_core.errors import ConfigError, few
 from medvid_core.models.build import describe
 
 _TOLERANCE = 1e-3
-"""As a fraction of the largest output. The kernels of a GPU need not add in the same order twice."""
+"""The allowed difference, as a fraction of the largest output. GPU kernels need not add in the same order twice."""
 
 
 def compare_networks(network: nn.Module, rebuilt: nn.Module, batch: Batch) -> bool | None:
-    """Whether two models give the same outputs for a batch; None if the first does not even repeat its own."""
+    """Return whether two models give the same outputs for a batch, or None if the first is not deterministic."""
     expected = _compute_outputs(network, batch)
     if _are_close(expected, _compute_outputs(rebuilt, batch)):
         return True
@@ -40,7 +40,7 @@ def _compute_outputs(network: nn.Module, batch: Batch) -> dict[str, Tensor]:
 
 
 def _are_close(expected: dict[str, Tensor], actual: dict[str, Tensor]) -> bool:
-    """Whether two results of `_compute_outputs` differ only by rounding."""
+    """Return whether two results of `_compute_outputs` differ only by rounding."""
     for name, output in expected.items():
         scale = output.nan_to_num(0, 0, 0).abs().max().item()
         if not torch.allclose(actual[name], output, rtol=0, atol=_TOLERANCE * scale + 1e-6, equal_nan=True):
@@ -49,10 +49,10 @@ def _are_close(expected: dict[str, Tensor], actual: dict[str, Tensor]) -> bool:
 
 
 def require_tensor_state(network: nn.Module) -> None:
-    """Raise a ConfigError if a ``state_dict`` holds what a model file cannot."""
-    if others := [name for name, value in network.state_dict().items() if not isinstance(value, Tensor)]:
+    """Raise a `ConfigError` if a ``state_dict`` holds anything but tensors, which a model file cannot store."""
+    if non_tensor_names := [name for name, value in network.state_dict().items() if not isinstance(value, Tensor)]:
         raise ConfigError(
-            f"A model file holds only tensors, unlike {few(others)} in the state_dict of your network. Let "
+            f"A model file holds only tensors, unlike {few(non_tensor_names)} in the state_dict of your network. Let "
             "get_extra_state return a tensor, or keep the values with self.register_buffer(NAME, TENSOR)."
         )
 
@@ -73,7 +73,7 @@ def summarise_unsaved_state(network: nn.Module) -> list[object]:
 
 
 def describe_unsaved_state(network: nn.Module, rebuilt: nn.Module) -> str:
-    """Return sentences on why two networks with the same weights compute different things, and on what to change."""
+    """Explain why two networks with the same weights compute different results, and what to change."""
     names = list(_list_differences(network, rebuilt))
     differences = f"They differ in {few(names)}. " if names else ""
     return (
@@ -85,11 +85,13 @@ def describe_unsaved_state(network: nn.Module, rebuilt: nn.Module) -> str:
 
 def _list_differences(network: nn.Module, rebuilt: nn.Module) -> Iterator[str]:
     """Yield the names of the numbers and tensors that differ."""
-    others = dict(rebuilt.named_modules())
+    rebuilt_layers = dict(rebuilt.named_modules())
     for path, layer in network.named_modules():
-        other = others.get(path)
+        rebuilt_layer = rebuilt_layers.get(path)
         for name, value in {**vars(layer), **layer._buffers}.items():
-            if name not in ("training", "_is_accelerate_prepared") and _differs(value, getattr(other, name, None)):
+            if name not in ("training", "_is_accelerate_prepared") and _differs(
+                value, getattr(rebuilt_layer, name, None)
+            ):
                 yield f"{path}.{name}".lstrip(".")
 
 

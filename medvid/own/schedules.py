@@ -1,8 +1,8 @@
-"""Keep with a network's weights the plain attributes that its ``before_step`` and ``after_step`` set.
+"""Store, with a network's weights, the scalar attributes that its ``before_step`` and ``after_step`` set.
 
-An annealed temperature is no part of a ``state_dict``. Without it, the model file, the moving average and a resumed run
-would compute something else than the network that was trained. Attributes that ``forward`` sets are not kept, since
-they often describe a cache that would be missing.
+An annealed temperature, for example, is not in the ``state_dict``. Without it, the model file, the moving average and a
+resumed run would differ from the trained network. Attributes that ``forward`` sets are not stored, since they often
+describe a cache that would be missing.
 """
 
 import json
@@ -17,23 +17,23 @@ from medvid_core.errors import CheckpointError
 from medvid_core.io.json import parse_json
 
 type Attributes = dict[str, bool | int | float | str | None]
-"""By their path within a network, as in ``head.temperature``."""
+"""Attribute values by their path within a network, as in ``head.temperature``."""
 
-_PLAIN = (int, float, str, np.bool_, np.integer, np.floating, type(None))
+_SCALAR_TYPES = (int, float, str, np.bool_, np.integer, np.floating, type(None))
 
 
 def read_attributes(network: nn.Module) -> Attributes:
-    """Return the numbers, flags and texts of all layers, apart from their mode."""
+    """Return the numeric, boolean and string attributes of all layers, except ``training``."""
     return {
         f"{path}.{name}".lstrip("."): value.item() if isinstance(value, np.generic) else value
         for path, layer in network.named_modules()
         for name, value in vars(layer).items()
-        if isinstance(value, _PLAIN) and name != "training"
+        if isinstance(value, _SCALAR_TYPES) and name != "training"
     }
 
 
 class ScheduledAttributes:
-    """Records which attributes the steps have set in a network, and the values that it was built with."""
+    """Tracks the attributes that a network's ``before_step`` and ``after_step`` have set, and their initial values."""
 
     def __init__(self, network: nn.Module) -> None:
         self._network = network
@@ -42,7 +42,7 @@ class ScheduledAttributes:
 
     @contextmanager
     def record(self) -> Iterator[None]:
-        """Note the attributes that are set within the block."""
+        """Context manager that tracks the attributes that change within the block."""
         before = read_attributes(self._network)
         yield
         for path, value in read_attributes(self._network).items():
@@ -50,13 +50,13 @@ class ScheduledAttributes:
                 self._remember(path, before)
 
     def read(self) -> Attributes:
-        """Return their present values."""
+        """Return the current values of the tracked attributes."""
         paths = sorted(self._added | self._initial.keys())
-        present = read_attributes(self._network) if paths else {}
-        return {path: present[path] for path in paths if path in present}
+        current_values = read_attributes(self._network) if paths else {}
+        return {path: current_values[path] for path in paths if path in current_values}
 
     def write(self, attributes: Mapping[str, object]) -> None:
-        """Set these, and give all others their initial values. One whose layer is gone is left out."""
+        """Set these attributes, and reset all other tracked ones. An attribute of a missing layer is skipped."""
         if not (attributes or self._added or self._initial):
             return
         layers = dict(self._network.named_modules())
@@ -65,7 +65,11 @@ class ScheduledAttributes:
         for path, value in attributes.items():
             layer_path, _, name = path.rpartition(".")
             layer = layers.get(layer_path)
-            if layer is not None and isinstance(value, _PLAIN) and isinstance(getattr(layer, name, None), _PLAIN):
+            if (
+                layer is not None
+                and isinstance(value, _SCALAR_TYPES)
+                and isinstance(getattr(layer, name, None), _SCALAR_TYPES)
+            ):
                 self._remember(path, initial)
                 vars(layer)[name] = value
 
@@ -76,7 +80,7 @@ class ScheduledAttributes:
                 continue
             if path in self._initial:
                 vars(layers[layer_path])[name] = self._initial[path]
-            elif isinstance(vars(layers[layer_path]).get(name), _PLAIN):
+            elif isinstance(vars(layers[layer_path]).get(name), _SCALAR_TYPES):
                 vars(layers[layer_path]).pop(name, None)
         self._added.clear()
         self._initial.clear()
@@ -94,7 +98,7 @@ def encode_attributes(attributes: Attributes) -> Tensor:
 
 
 def decode_attributes(entry: Tensor) -> Attributes:
-    """Undo `encode_attributes`. CheckpointError: the entry is damaged."""
+    """Invert `encode_attributes`. Raises a `CheckpointError` if the entry is damaged."""
     try:
         return dict(parse_json(bytes(entry.tolist())))
     except (TypeError, ValueError) as error:

@@ -23,22 +23,22 @@ from torch import Tensor
 from medvid.own.probing import leave_no_trace
 from medvid.own.stored_fingerprints import Sketch
 
-_BUCKETS = 16
+_NUM_BUCKETS = 16
 
-_PERIOD = 65537
-"""The fixed noise repeats after so many values. That is a prime, so the rows of a matrix differ."""
+_NOISE_PERIOD = 65537
+"""The fixed noise repeats after this many values. It is a prime, so that the rows of a matrix differ."""
 
 _PERTURBATION = 2e-6
-"""The relative change of inputs and weights that stands in for another processor: 30 times float32's rounding."""
+"""The relative change of inputs and weights that simulates another processor: 30 times float32's rounding error."""
 
-_SAFETY = 10
-"""A result may differ by so many times the effect of the perturbation."""
+_SAFETY_FACTOR = 10
+"""A result may differ by this multiple of the perturbation's effect."""
 
-_LEAST_TOLERANCE = 5e-5
-"""It may also differ by this fraction of its norm."""
+_MIN_TOLERANCE = 5e-5
+"""A result may also differ by this fraction of its norm."""
 
 _KINK_TOLERANCE = 0.03
-"""And a `LayerGradient` by this one. The perturbed pass need not meet a kink that another processor does."""
+"""The same for a `LayerGradient`. Another processor may cross a ReLU's kink that the perturbed pass did not."""
 
 
 @dataclass(frozen=True)
@@ -51,9 +51,9 @@ class LayerGradient:
 type Result = Tensor | LayerGradient | str
 
 type Results = Iterator[tuple[str, Result | tuple[Result, ...]]]
-"""Named results. Each is computed only when it is asked for, so that it starts from the same random state.
+"""Named results. They are computed lazily, so that each starts from the same random state.
 
-The tensors of a tuple come from one computation. They are sketched singly, since their scales differ.
+The tensors of a tuple come from one computation. They are sketched separately, since their scales differ.
 """
 
 type Probe = Callable[[float], Results]
@@ -63,15 +63,15 @@ type Probe = Callable[[float], Results]
 def draw_noise(name: str, shape: Sequence[int]) -> Tensor:
     """Return standard normal values, float32, that depend on the name alone, on any machine."""
     count = math.prod(shape)
-    start = zlib.crc32(name.encode()) % _PERIOD
+    start = zlib.crc32(name.encode()) % _NOISE_PERIOD
     period = _make_noise_table().roll(-start)[:count]
-    return period.repeat(math.ceil(count / _PERIOD))[:count].reshape(tuple(shape))
+    return period.repeat(math.ceil(count / _NOISE_PERIOD))[:count].reshape(tuple(shape))
 
 
 @functools.cache
 def _make_noise_table() -> Tensor:
     legacy_generator = np.random.RandomState(0)  # NumPy promises that only this one never changes
-    return torch.from_numpy(legacy_generator.standard_normal(_PERIOD)).float()
+    return torch.from_numpy(legacy_generator.standard_normal(_NOISE_PERIOD)).float()
 
 
 def perturb(values: Tensor, fraction: float) -> Tensor:
@@ -82,12 +82,12 @@ def perturb(values: Tensor, fraction: float) -> Tensor:
 
 
 def sum_buckets(tensors: Iterable[tuple[str, Tensor]]) -> Tensor:
-    """Return the buckets of named tensors, float64. Values that are not finite count as 0."""
-    buckets = torch.zeros(_BUCKETS, dtype=torch.float64)
+    """Return the count sketch of named tensors, float64 [16]. Values that are not finite count as 0."""
+    buckets = torch.zeros(_NUM_BUCKETS, dtype=torch.float64)
     for name, tensor in tensors:
         values = tensor.detach().flatten().float().nan_to_num(0, 0, 0)
         signed = values * draw_noise(f"signs of {name}", values.shape).sign()
-        buckets += F.pad(signed, (0, -len(signed) % _BUCKETS)).reshape(-1, _BUCKETS).sum(0, dtype=torch.float64)
+        buckets += F.pad(signed, (0, -len(signed) % _NUM_BUCKETS)).reshape(-1, _NUM_BUCKETS).sum(0, dtype=torch.float64)
     return buckets
 
 
@@ -97,26 +97,28 @@ def take_sketches(probe: Probe) -> dict[str, Sketch]:
     perturbed = run_probe(probe, _PERTURBATION)
     sketches: dict[str, Sketch] = {}
     for name, sketch in exact.items():
-        if len(sketch.values) == _BUCKETS:
+        if len(sketch.values) == _NUM_BUCKETS:
             sensitivity = math.dist(sketch.values, perturbed.get(name, sketch).values)
-            tolerance = sketch.tolerance + _SAFETY * sensitivity
+            tolerance = sketch.tolerance + _SAFETY_FACTOR * sensitivity
             sketch = msgspec.structs.replace(sketch, tolerance=tolerance)
         sketches[name] = sketch
     return sketches
 
 
 def run_probe(probe: Probe, perturbation: float = 0.0) -> dict[str, Sketch]:
-    """Return a sketch of each result, with the least tolerance. An error of the code ends the results."""
+    """Return a sketch of each result, with the minimum tolerance. An exception in the probe ends the results."""
     sketches: dict[str, Sketch] = {}
     with isolate():
         seeded_state = seed_generators()
         try:
             for name, result in probe(perturbation):
                 generator = "" if torch.get_rng_state().equal(seeded_state) else identify_build()
-                for index, item in enumerate(result if isinstance(result, tuple) else (result,)):
-                    sketches[f"{name} #{index}" if index else name] = _make_sketch(item, generator)
+                items = result if isinstance(result, tuple) else (result,)
+                for index, item in enumerate(items):
+                    key = f"{name} #{index}" if index else name
+                    sketches[key] = _make_sketch(item, generator)
                 seed_generators()
-        except Exception:  # it may need a GPU, or real data; where it is broken, its real use says so
+        except Exception:  # the code may need a GPU or real data; a real fault is reported when it is used
             return sketches
     return sketches
 
@@ -125,9 +127,11 @@ def _make_sketch(result: Result, generator: str) -> Sketch:
     if isinstance(result, str):
         return Sketch((zlib.crc32(result.encode()),), generator=generator)
     if isinstance(result, LayerGradient):
-        values, fraction = result.values, _KINK_TOLERANCE
+        values = result.values
+        fraction = _KINK_TOLERANCE
     else:
-        values, fraction = result, _LEAST_TOLERANCE
+        values = result
+        fraction = _MIN_TOLERANCE
     buckets = sum_buckets([("", values)]).tolist()
     return Sketch(tuple(buckets), fraction * math.hypot(*buckets), generator)
 
@@ -140,13 +144,13 @@ def seed_generators() -> Tensor:
 
 
 def identify_build() -> str:
-    """Return what decides the random numbers that PyTorch draws from a seed."""
+    """Describe the PyTorch build and processor, which determine the random numbers that a seed produces."""
     return f"{torch.__version__} {sys.platform} {platform.machine()} {torch.backends.cpu.get_cpu_capability()}"
 
 
 @contextmanager
 def isolate() -> Iterator[None]:
-    """Compute eagerly and in full float32, whatever the program has switched on, and restore its random state."""
+    """Context manager for eager float32 computation, whatever the user has enabled. It restores the random state."""
     with ExitStack() as stack, leave_no_trace(), torch.inference_mode(False), torch.autocast("cpu", enabled=False):
         for operation in ("matmul", "conv", "rnn"):
             backend = getattr(torch.backends.mkldnn, operation, None)

@@ -1,4 +1,7 @@
-"""The names and specs of the objects that a program brings. Imports no torch."""
+"""Temporary registration of custom objects (networks, losses, metrics and others), with their names and specs.
+
+Imports no torch.
+"""
 
 import functools
 import re
@@ -16,10 +19,10 @@ from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, MetricSpec, M
 PREFIX = "own-"
 
 DISTRIBUTION = "python/"
-"""What the full name of every brought object begins with."""
+"""The prefix of the full name of every custom object."""
 
 _SUFFIX = r"--\d+|-[0-9a-f]{6}"
-"""What tells a network or loss from its namesakes: a number or, up to 0.9.0, a checksum."""
+"""The suffix that distinguishes objects with the same name: a number or, up to 0.9.0, a checksum."""
 
 _ADAPTERS = {
     "model": "medvid.own.network:build_network",
@@ -45,46 +48,46 @@ _CANDIDATE = Candidate(
 )
 
 _objects: dict[tuple[str, str], Any] = {}
-"""What the running call has brought, by kind and name."""
+"""The objects that the current call has registered, by kind and name."""
 
 _specs: dict[tuple[str, str], Spec] = {}
-"""Specs outlive the call, because a loaded model goes on asking for its own."""
+"""Their specs. These outlive the call, because a loaded model keeps looking up its spec."""
 
 
 def is_own(name: str) -> bool:
-    """Whether a short or full name is that of a brought object, other than a derived model."""
+    """Return whether a short or full name belongs to a custom object, other than a derived model."""
     return name.startswith((PREFIX, DISTRIBUTION + PREFIX))
 
 
-def choose_name(thing: Any) -> str:
-    """Return the name of an object."""
-    if isinstance(thing, ModelSpec) and thing.base:
-        return thing.name
-    return _make_name(thing.name if isinstance(thing, ModelSpec) else getattr(thing, "__name__", type(thing).__name__))
+def choose_name(component: Any) -> str:
+    """Return the registry name of a custom object, such as ``own-my-loss`` for the function ``my_loss``."""
+    if isinstance(component, ModelSpec):
+        return component.name if component.base else _make_name(component.name)
+    return _make_name(getattr(component, "__name__", type(component).__name__))
 
 
 def shorten_name(name: str) -> str:
-    """Return a name for a table: without its distribution, and without what tells it from namesakes."""
+    """Return a name for display, without its distribution, the prefix ``own-`` and any suffix."""
     return re.sub(rf"^{PREFIX}(.+?)({_SUFFIX})?$", r"\1", name.rpartition("/")[2])
 
 
-def number_name(plain: str, number: int) -> str:
-    """Return the name of one of several namesakes, counted from 1.
+def add_name_suffix(base_name: str, number: int) -> str:
+    """Return the name of the ``number``-th object with this base name, counted from 1.
 
-    The first gets its number only if `shorten_name` would otherwise not give the plain name back, as for
-    ``unet_128128``. So whatever that function takes off has been added by medvid.
+    The first gets a suffix only if `shorten_name` would otherwise cut its base name, as for ``unet_128128``. So
+    whatever that function removes was added by medvid.
     """
-    is_unambiguous = PREFIX + shorten_name(plain) == plain
-    return plain if number == 1 and is_unambiguous else f"{plain}--{number}"
+    is_unambiguous = PREFIX + shorten_name(base_name) == base_name
+    return base_name if number == 1 and is_unambiguous else f"{base_name}--{number}"
 
 
-def name_with_options(thing: Any) -> str:
-    """Return the name of an object; that of a `functools.partial` holds its function and its plain arguments."""
-    if not isinstance(thing, functools.partial) or hasattr(thing, "__name__"):
-        return choose_name(thing)
-    options = [*(("", value) for value in thing.args), *thing.keywords.items()]
-    words = [f"{key} {value}" for key, value in options if re.fullmatch(r"[\w.,\[\] -]{1,24}", str(value))]
-    return _make_name(" ".join([choose_name(unwrap_partial(thing)).removeprefix(PREFIX), *words]))
+def name_with_options(component: Any) -> str:
+    """Return the name of an object. That of a `functools.partial` includes its function and its short arguments."""
+    if not isinstance(component, functools.partial) or hasattr(component, "__name__"):
+        return choose_name(component)
+    options = [*(("", value) for value in component.args), *component.keywords.items()]
+    option_texts = [f"{key} {value}" for key, value in options if re.fullmatch(r"[\w.,\[\] -]{1,24}", str(value))]
+    return _make_name(" ".join([choose_name(unwrap_partial(component)).removeprefix(PREFIX), *option_texts]))
 
 
 def _make_name(label: str) -> str:
@@ -92,21 +95,25 @@ def _make_name(label: str) -> str:
 
 
 @contextmanager
-def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
-    """Let the registry find an object until the block ends, and yield its short name."""
+def bring(kind: str, name: str, component: Any) -> Iterator[str]:
+    """Context manager that makes an object available in the registry, and yields its short name."""
     key = _make_key(kind, name)
-    short = name.rpartition("/")[2]
-    if not is_own(name) and (key[1] in registry().names(kind) or _objects.get(key, thing) != thing):
-        raise ConfigError(f"Another {kind} is called {short!r}. Use that one by name, or give derive another name.")
-    outer = dict(_objects)
-    if kind in _ADAPTERS and _specs.get(key) != (spec := _make_spec(kind, short, thing)):
-        _specs[key] = spec
-    _objects[key] = thing
+    short_name = name.rpartition("/")[2]
+    if not is_own(name) and (key[1] in registry().names(kind) or _objects.get(key, component) != component):
+        raise ConfigError(
+            f"Another {kind} is called {short_name!r}. Use that one by name, or give derive another name."
+        )
+    outer_objects = dict(_objects)
+    if kind in _ADAPTERS:
+        spec = _make_spec(kind, short_name, component)
+        if _specs.get(key) != spec:  # an equal spec keeps its identity, by which the registry recognises it
+            _specs[key] = spec
+    _objects[key] = component
     try:
-        yield short
+        yield short_name
     finally:
         _objects.clear()
-        _objects.update(outer)
+        _objects.update(outer_objects)
 
 
 def _make_key(kind: str, name: str) -> tuple[str, str]:
@@ -114,8 +121,9 @@ def _make_key(kind: str, name: str) -> tuple[str, str]:
 
 
 def get_object(kind: str, name: str) -> Any:
-    """Return a brought object. PluginError: the running call has not brought it."""
-    if (key := _make_key(kind, name)) not in _objects:
+    """Return a registered custom object. Raises a `PluginError` if the current call has not registered it."""
+    key = _make_key(kind, name)
+    if key not in _objects:
         if not is_own(name):
             raise PluginError(
                 f"The model {name.rpartition('/')[2]!r} was made by medvid.derive, and medvid's files hold no code. "
@@ -123,28 +131,31 @@ def get_object(kind: str, name: str) -> Any:
                 "weights=FILE). The commands need a plugin with the same name and change: medvid-run plugins new "
                 f"{quoted(key[1])} --from MODEL writes one."
             )
-        instead = " An evaluation can do without it: set metrics=auto." if kind == "metric" else ""
+        metric_hint = " An evaluation can do without it: set metrics=auto." if kind == "metric" else ""
         raise PluginError(
             f"The {kind} {key[1]!r} is code of your own, and medvid's files hold no code. Pass it again in Python, "
-            f"as {_ARGUMENTS[kind]}; the commands can use only what a plugin offers.{instead}"
+            f"as {_ARGUMENTS[kind]}; the commands can use only what a plugin offers.{metric_hint}"
         )
     return _objects[key]
 
 
 def get_brought_names(kind: str) -> dict[str, Any]:
-    """Return the objects of a kind that the running call has brought, by name."""
-    return {name: thing for (its_kind, name), thing in _objects.items() if its_kind == kind}
+    """Return the objects of a kind that the current call has registered, by name."""
+    return {name: component for (object_kind, name), component in _objects.items() if object_kind == kind}
 
 
 def set_direction(name: str, higher_is_better: bool) -> None:
-    """Record in a brought metric's spec which way it points. That is known only once it is built for its outputs."""
+    """Record in a custom metric's spec whether higher is better. That is known only once the metric is built."""
     spec = _specs["metric", name]
     assert isinstance(spec, MetricSpec)
     _specs["metric", name] = replace(spec, higher_is_better=higher_is_better)
 
 
 def find_spec(kind: str, name: str) -> Spec | None:
-    """Return the spec of a brought object. A loss or metric has one even if it is absent: a run can be read without."""
+    """Return the spec of a custom object, or None.
+
+    A loss or metric gets a spec even if it is not registered, so that a stored run can be read without it.
+    """
     key = _make_key(kind, name)
     is_derived = kind == "model" and (key in _objects or name.startswith(DISTRIBUTION))
     if kind not in _ADAPTERS or not (is_own(name) or is_derived):
@@ -157,21 +168,22 @@ def find_spec(kind: str, name: str) -> Spec | None:
 
 
 def find_successor(name: str) -> ModelSpec | None:
-    """Return the derived model that a plugin offers under the name that a program has given to its own, if any."""
-    short = _make_key("model", name)[1]
-    spec = registry().get(ModelSpec, short) if short in registry().names("model") else None
+    """Return the derived model that a plugin provides under the same name as one derived in a script, if any."""
+    short_name = _make_key("model", name)[1]
+    spec = registry().get(ModelSpec, short_name) if short_name in registry().names("model") else None
     return spec if spec and spec.base else None
 
 
-def _make_spec(kind: str, name: str, thing: Any) -> Spec:
+def _make_spec(kind: str, name: str, component: Any) -> Spec:
     tasks = tuple(spec.name for spec in registry().specs(TaskSpec))
-    build, card = f"{__name__}:{kind} {name}", Card(summary=f"A {kind} that a program has brought.")
-    if isinstance(thing, ModelSpec) and thing.base:
-        return replace(thing, name=name, change=thing.change and Change(name, f"{__name__}:change {name}"))
-    if isinstance(thing, ModelSpec):
-        return replace(thing, name=name, build=build)
+    build = f"{__name__}:{kind} {name}"  # resolved by this module's __getattr__
+    card = Card(summary=f"A {kind} that a program has brought.")
+    if isinstance(component, ModelSpec) and component.base:
+        return replace(component, name=name, change=component.change and Change(name, f"{__name__}:change {name}"))
+    if isinstance(component, ModelSpec):
+        return replace(component, name=name, build=build)
     if kind == "loss":
-        may_read_heads = thing is None or takes_batch(thing)
+        may_read_heads = component is None or takes_batch(component)
         return LossSpec(name=name, tasks=tasks, build=build, may_read_heads=may_read_heads, card=card)
     if kind == "metric":
         return MetricSpec(name=name, tasks=tasks, build=build, card=card)

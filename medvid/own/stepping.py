@@ -1,4 +1,4 @@
-"""Check that the change of a derived model has not broken the steps by which its base model streams."""
+"""Check that a derived model can still stream: its ``step``, frame by frame, must match ``forward`` on a clip."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ _TRIAL_FRAMES = 5
 
 
 def has_exact_steps(network: Any) -> bool:
-    """Whether a derived network answers frame by frame as it does for a whole clip. Any other is taken at its word."""
+    """Return whether a derived network streams exactly. A network without changes is trusted. The result is cached."""
     if "medvid_steps_are_exact" not in vars(network):
         network.medvid_steps_are_exact = not is_changed(network) or _try_steps(network)
     return bool(network.medvid_steps_are_exact)
@@ -29,10 +29,12 @@ def _try_steps(network: Any) -> bool:
         network.initial_state(1)
         with leave_no_trace(), torch.inference_mode(False), torch.no_grad(), torch.autocast("cpu", enabled=False):
             torch.default_generator.manual_seed(0)
-            copy = _copy_with_noise(network)
-            stages = (layer for layer in copy.modules() if hasattr(layer, "mixes_causally") and is_changed(layer))
-            return all(stage.mixes_causally() for stage in stages) and _compare_steps(copy)
-    except Exception as error:  # a new layer may lack `step`, or refuse a single frame with any kind of error
+            network_copy = _copy_with_noise(network)
+            stages = (
+                layer for layer in network_copy.modules() if hasattr(layer, "mixes_causally") and is_changed(layer)
+            )
+            return all(stage.mixes_causally() for stage in stages) and _compare_steps(network_copy)
+    except Exception as error:  # a new layer may lack `step`, or reject a single frame with any kind of error
         if explain_gpu_error(error):
             raise
         return False
@@ -40,15 +42,16 @@ def _try_steps(network: Any) -> bool:
 
 def _copy_with_noise(network: Any) -> Any:
     """Return a copy on the CPU in which every layer has an effect, even one that starts at zero."""
-    copy = copy_module(network).cpu().eval()
-    choose_backends(copy, torch.device("cpu"), trained=True)
-    if after_step := find_methods(copy).after_step:  # it forgets later fits, which may look ahead on purpose
+    network_copy = copy_module(network).cpu().eval()
+    choose_backends(network_copy, torch.device("cpu"), trained=True)
+    if after_step := find_methods(network_copy).after_step:  # discards later fits, which may look ahead on purpose
         after_step(1)
-    new = get_changes(copy).new
-    for name, weight in copy.named_parameters():
-        if weight.is_floating_point() and (name in new or not weight.any()):
-            weight.add_(torch.randn_like(weight), alpha=weight[:1].numel() ** -0.5 / 4 if weight.ndim else 0.25)
-    return copy
+    new_names = get_changes(network_copy).new
+    for name, weight in network_copy.named_parameters():
+        if weight.is_floating_point() and (name in new_names or not weight.any()):
+            noise_scale = weight[:1].numel() ** -0.5 / 4 if weight.ndim else 0.25
+            weight.add_(torch.randn_like(weight), alpha=noise_scale)
+    return network_copy
 
 
 def _compare_steps(network: Any) -> bool:
@@ -59,16 +62,18 @@ def _compare_steps(network: Any) -> bool:
         "frame_real": torch.ones(1, frames, dtype=torch.bool),
         "time_s": torch.arange(frames)[None] / info.assumed_fps,
     }
-    whole = network(batch)
+    clip_outputs = network(batch)
     state = network.initial_state(1)
-    steps = []
+    frame_outputs = []
     for frame in range(frames):
-        single: Any = {name: value[:, frame : frame + 1] for name, value in batch.items()}
-        raw, state = network.step(single, state)
-        steps.append(Outputs(info.name, info.outputs)(network, (single,), raw))
+        frame_batch: Any = {name: value[:, frame : frame + 1] for name, value in batch.items()}
+        raw_outputs, state = network.step(frame_batch, state)
+        frame_outputs.append(Outputs(info.name, info.outputs)(network, (frame_batch,), raw_outputs))
     for output in info.outputs:
-        answers = [step[output.name] for step in steps]
-        stepped = answers[-1] if task_of(output).belongs_to == "clip" else torch.cat(answers, 1)
-        if not (stepped - whole[output.name]).abs().max() <= 1e-4 * whole[output.name].abs().max().clamp(min=1):
+        predictions = [outputs[output.name] for outputs in frame_outputs]
+        streamed = predictions[-1] if task_of(output).belongs_to == "clip" else torch.cat(predictions, 1)
+        expected = clip_outputs[output.name]
+        tolerance = 1e-4 * expected.abs().max().clamp(min=1)
+        if not (streamed - expected).abs().max() <= tolerance:
             return False
     return True

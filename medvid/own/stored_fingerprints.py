@@ -11,24 +11,29 @@ import msgspec
 from medvid.own.specs import shorten_name
 from medvid_core.errors import DataError
 
-# The name of a result begins with one of these aspects. A colon and details may follow.
-LAYOUT, INITIAL = "layout", "initial weights"
-EVALUATION, TRAINING = "evaluation", "training"
-VALUES, DIRECTION = "values", "direction"
+# An *aspect* is the property of a component that a probe result describes. The name of each result begins with its
+# aspect, optionally followed by a colon and details.
+LAYOUT = "layout"
+INITIAL = "initial weights"
+EVALUATION = "evaluation"
+TRAINING = "training"
+VALUES = "values"
+DIRECTION = "direction"
 
 FAILURE = "failure"
-"""The aspect of code that gives no results any more."""
+"""The aspect that is reported for code that no longer runs on the probes."""
 
-PROBES = 1
-"""Increase this with any change to the inputs or results of the probes. Fingerprints of other probes are ignored."""
+PROBE_VERSION = 1
+"""Increase this with any change to the inputs or results of the probes. Fingerprints of other versions are ignored."""
 
-NETWORK_ENTRY, PREPROCESSORS_ENTRY = "fingerprint", "preprocessor_fingerprints"
-"""The keys of the fingerprints in the header of a model file."""
+# The keys of the fingerprints in the header of a model file.
+NETWORK_ENTRY = "fingerprint"
+PREPROCESSORS_ENTRY = "preprocessor_fingerprints"
 
 OF_TRAINING = ("network", "loss", "optimizer", "transform")
 """The kinds of components that decide what a run learns."""
 
-_CLAUSES = {
+_ASPECT_DESCRIPTIONS = {
     LAYOUT: "has parameters of other names or shapes",
     EVALUATION: "computes something else",
     TRAINING: "computes something else in training",
@@ -37,16 +42,16 @@ _CLAUSES = {
     FAILURE: "fails on the made-up clips on which it ran before",
     INITIAL: "starts from other weights (if they are random, call torch.manual_seed before you make them)",
 }
-"""What is said of a difference in each aspect. Only the first is named, as it may explain the later ones."""
+"""The message for a difference in each aspect. Only the first is reported, since it may explain the later ones."""
 
 
 class Sketch(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What is kept of a result.
+    """A short numeric summary of one probe result, which can be compared despite rounding errors.
 
     Attributes:
-        values: the sums of the buckets, or the checksum of a text.
-        tolerance: the largest distance that rounding explains.
-        generator: if the result used PyTorch's random numbers, the build that drew them. Others draw other numbers.
+        values: the bucket sums of a tensor (see `medvid.own.sketches`), or the checksum of a text.
+        tolerance: the largest Euclidean distance that rounding errors explain.
+        generator: the PyTorch build, if the result depends on its random numbers. These differ between builds.
     """
 
     values: tuple[float, ...]
@@ -54,19 +59,19 @@ class Sketch(msgspec.Struct, frozen=True, omit_defaults=True):
     generator: str = ""
 
     def matches(self, other: Sketch) -> bool:
-        """Whether a new sketch may be of the same computation as this stored one."""
+        """Return whether a new sketch may come from the same computation as this stored one."""
         if self.generator and other.generator and self.generator != other.generator:
             return True
         return len(self.values) == len(other.values) and math.dist(self.values, other.values) <= self.tolerance
 
 
 class Fingerprint(msgspec.Struct, frozen=True):
-    """What a component has computed.
+    """The sketches of all probe results of one component.
 
     Attributes:
-        name: by which the registry finds it.
-        versions: of its plugin, and of the model from which it is derived. A program's code has none.
-        sketches: by the names of the results; see `medvid.own.probes`.
+        name: the component's name in the registry.
+        versions: the versions of its plugin, and of the model from which it is derived. Custom code has none.
+        sketches: one per result, by the result's name; see `medvid.own.probes`.
         machine: the build of PyTorch, and the number of GPUs.
         probes: the version of the probes.
     """
@@ -75,13 +80,13 @@ class Fingerprint(msgspec.Struct, frozen=True):
     versions: tuple[str, ...]
     sketches: dict[str, Sketch]
     machine: str
-    probes: int = PROBES
+    probes: int = PROBE_VERSION
 
 
 class RunFingerprints(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The entry ``fingerprints`` of a run's record. The first two fields say how to build the components again.
+    """The entry ``fingerprints`` of a run's record. ``model`` and ``loss_config`` serve to rebuild the components.
 
-    A sum of losses has ``loss_terms`` in place of ``loss``. They, and its ``loss_config``, are keyed by the labels.
+    A sum of losses has ``loss_terms`` instead of ``loss``. These and its ``loss_config`` are keyed by term label.
     """
 
     model: dict[str, Any] = {}
@@ -104,37 +109,42 @@ class CodeChange:
     aspect: str
 
     def __str__(self) -> str:
-        return f"the {self.kind} {shorten_name(self.name)} {_CLAUSES[self.aspect]}"
+        return f"the {self.kind} {shorten_name(self.name)} {_ASPECT_DESCRIPTIONS[self.aspect]}"
 
 
 def have_same_code(
     record: Mapping[str, Any], other_record: Mapping[str, Any], kinds: Sequence[str] = OF_TRAINING
 ) -> bool:
-    """Whether nothing in the records of two runs says that their components of these kinds differ.
+    """Return True unless the records of two runs show that their components of these kinds differ.
 
-    Preprocessors count with the network.
+    Preprocessors count as part of the network.
     """
-    records = record, other_record
-    checksums = {values.get("model", {}).get("code") for values in records}  # of releases up to 0.9.0
+    checksums = {entries.get("model", {}).get("code") for entries in (record, other_record)}  # releases up to 0.9.0
     if "network" in kinds and len(checksums - {None}) > 1:
         return False
-    one, other = (read_stored(values.get("fingerprints", {}), RunFingerprints) for values in records)
-    pairs = [(getattr(one, kind), getattr(other, kind)) for kind in kinds]
+    fingerprints = _read_run_fingerprints(record)
+    other_fingerprints = _read_run_fingerprints(other_record)
+    pairs = [(getattr(fingerprints, kind), getattr(other_fingerprints, kind)) for kind in kinds]
     if "network" in kinds:
-        pairs += _pair_by_name(one.preprocessors, other.preprocessors)
+        pairs += _pair_by_name(fingerprints.preprocessors, other_fingerprints.preprocessors)
     if "loss" in kinds:
-        pairs += [(fingerprint, other.loss_terms.get(label)) for label, fingerprint in one.loss_terms.items()]
-    return not any(differ(first, second) for first, second in pairs)
+        pairs += [(term, other_fingerprints.loss_terms.get(label)) for label, term in fingerprints.loss_terms.items()]
+    return not any(fingerprints_differ(first, second) for first, second in pairs)
+
+
+def _read_run_fingerprints(record: Mapping[str, Any]) -> RunFingerprints:
+    return parse_fingerprints(record.get("fingerprints", {}), RunFingerprints)
 
 
 def list_differing_metrics(record: Mapping[str, Any], other_record: Mapping[str, Any]) -> list[str]:
-    """Return the names under which two runs were scored with different code."""
-    one, other = (read_stored(values.get("fingerprints", {}), RunFingerprints) for values in (record, other_record))
-    return [name for name, fingerprint in one.metrics.items() if differ(fingerprint, other.metrics.get(name))]
+    """Return the names of the metrics whose code differs between two runs."""
+    metrics = _read_run_fingerprints(record).metrics
+    other_metrics = _read_run_fingerprints(other_record).metrics
+    return [name for name, fingerprint in metrics.items() if fingerprints_differ(fingerprint, other_metrics.get(name))]
 
 
-def differ(stored: Fingerprint | None, other: Fingerprint | None) -> bool:
-    """Whether there are two fingerprints, and they show different code."""
+def fingerprints_differ(stored: Fingerprint | None, other: Fingerprint | None) -> bool:
+    """Return whether both fingerprints exist, are comparable, and show different code."""
     if stored is None or other is None or stored.probes != other.probes:
         return False
     return find_differing_aspect(stored.sketches, other.sketches) is not None
@@ -142,41 +152,43 @@ def differ(stored: Fingerprint | None, other: Fingerprint | None) -> bool:
 
 def differ_as_models(entries: Mapping[str, Any], other_entries: Mapping[str, Any]) -> bool:
     """Whether two results of `fingerprint_model` show different code, for the network or for a preprocessor."""
-    both = entries, other_entries
-    networks = [read_stored(values[NETWORK_ENTRY], Fingerprint) for values in both if NETWORK_ENTRY in values]
-    one, other = (read_stored(values.get(PREPROCESSORS_ENTRY, ()), tuple[Fingerprint, ...]) for values in both)
-    pairs = [*itertools.pairwise(networks), *_pair_by_name(one, other)]
-    return any(differ(first, second) for first, second in pairs)
+    headers = (entries, other_entries)
+    networks = [parse_fingerprints(header[NETWORK_ENTRY], Fingerprint) for header in headers if NETWORK_ENTRY in header]
+    preprocessors = parse_fingerprints(entries.get(PREPROCESSORS_ENTRY, ()), tuple[Fingerprint, ...])
+    other_preprocessors = parse_fingerprints(other_entries.get(PREPROCESSORS_ENTRY, ()), tuple[Fingerprint, ...])
+    pairs = [*itertools.pairwise(networks), *_pair_by_name(preprocessors, other_preprocessors)]
+    return any(fingerprints_differ(first, second) for first, second in pairs)
 
 
-def _pair_by_name(some: Sequence[Fingerprint], others: Sequence[Fingerprint]) -> list[tuple[Fingerprint, Fingerprint]]:
-    return [(one, other) for one in some for other in others if one.name == other.name]
+def _pair_by_name(left: Sequence[Fingerprint], right: Sequence[Fingerprint]) -> list[tuple[Fingerprint, Fingerprint]]:
+    return [(first, second) for first in left for second in right if first.name == second.name]
 
 
 def find_differing_aspect(stored: Mapping[str, Sketch], current: Mapping[str, Sketch]) -> str | None:
     """Return the first aspect in which two fingerprints differ, if any.
 
-    Only results that both have count: code may run on the CPU of one machine, and insist on the GPU of another.
+    Only results that both contain are compared: code may run on the CPU of one machine, and need the GPU on another.
     """
     mismatches = [name for name in stored.keys() & current.keys() if not stored[name].matches(current[name])]
-    computed_before, computed_now = list_computed(stored), list_computed(current)
-    if computed_now and set(computed_before).isdisjoint(computed_now):  # it takes other clips than it did
+    computed_before = list_computed_results(stored)
+    computed_now = list_computed_results(current)
+    if computed_now and set(computed_before).isdisjoint(computed_now):  # it now accepts other clip shapes
         mismatches += computed_before
     aspects = set(map(_get_aspect, mismatches))
-    return next((aspect for aspect in _CLAUSES if aspect in aspects), None)
+    return next((aspect for aspect in _ASPECT_DESCRIPTIONS if aspect in aspects), None)
 
 
-def _get_aspect(result: str) -> str:
-    return result.partition(":")[0]
+def _get_aspect(result_name: str) -> str:
+    return result_name.partition(":")[0]
 
 
-def list_computed(sketches: Mapping[str, Sketch]) -> list[str]:
-    """Return the results for which the code has run."""
+def list_computed_results(sketches: Mapping[str, Sketch]) -> list[str]:
+    """Return the names of the results that required running the code, unlike its layout or initial weights."""
     return [name for name in sketches if _get_aspect(name) in (EVALUATION, TRAINING, VALUES)]
 
 
 def drop_machine_details(entries: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fingerprints of a model file as they may be published: without the machine, and local versions."""
+    """Prepare a model file's fingerprints for publishing, by removing the machine and local version identifiers."""
 
     def strip(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
         return {**fingerprint, "machine": "", "versions": drop_local_versions(fingerprint["versions"])}
@@ -189,9 +201,9 @@ def drop_local_versions(versions: Sequence[str]) -> tuple[str, ...]:
     return tuple(version.partition("+")[0] for version in versions)
 
 
-def read_stored[T](data: object, kind: type[T]) -> T:
-    """Read plain data back. DataError: they are damaged."""
+def parse_fingerprints[T](data: object, target_type: type[T]) -> T:
+    """Convert stored plain data to fingerprint objects. Raises a `DataError` if the data are damaged."""
     try:
-        return msgspec.convert(data, kind)
+        return msgspec.convert(data, target_type)
     except msgspec.ValidationError as error:
         raise DataError(f"The stored fingerprint of the code is damaged: {error}. Get the file again.") from error

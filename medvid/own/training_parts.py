@@ -1,4 +1,4 @@
-"""Turn the arguments ``optimizer`` and ``transform`` of a call into settings."""
+"""Register the ``optimizer`` and ``transform`` arguments of a call, and convert them to settings."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -16,7 +16,7 @@ type GivenOptimizer = OptimizerFactory | str
 type Transform = Callable[..., Any]
 
 RATES = ("optimizer.lr", "optimizer.weight_decay")
-"""The settings that an optimiser brings with it."""
+"""The settings whose values are read from a custom optimiser."""
 
 
 @contextmanager
@@ -27,22 +27,22 @@ def bring_optimizer_and_transform(
     out: Path | None = None,
     row: Path | None = None,
 ) -> Iterator[dict[str, Any]]:
-    """Bring them until the block ends, and yield the settings that are to be added to the given ones.
+    """Context manager that registers a custom optimiser and transform, and yields the settings that select them.
 
     See `choose_free_name` for ``out`` and ``row``.
 
     Raises:
-        ConfigError: one of them is of the wrong kind, or a setting contradicts it.
+        ConfigError: one of them has the wrong type, or a setting contradicts it.
     """
-    given = {} if optimizer is None else parse_overrides(to_words(given_settings))
+    overrides = {} if optimizer is None else parse_overrides(to_words(given_settings))
     settings: dict[str, Any] = {}
     with ExitStack() as stack:
-        if "optimizer.name" in given:
+        if "optimizer.name" in overrides:
             raise ConfigError("The optimiser is given twice. Leave out either optimizer.name or your own.")
         if isinstance(optimizer, str):
             settings["optimizer.name"] = optimizer
         elif optimizer is not None:
-            settings |= _adopt_rates(optimizer, given)
+            settings |= _adopt_rates(optimizer, overrides)
             name = choose_free_name("optimizer", optimizer, out, row)
             settings["optimizer.name"] = stack.enter_context(bring("optimizer", name, optimizer))
         if transform is not None:
@@ -60,23 +60,26 @@ def bring_optimizer_and_transform(
 def bring_for_row(
     row_settings: Mapping[str, Any], shared_settings: GivenSettings, out: Path, row: Path | None
 ) -> Iterator[dict[str, Any]]:
-    """Bring the ``optimizer`` and ``transform`` in the settings of a comparison's row, and yield these by name."""
-    others = flatten(row_settings)
-    optimizer = others.pop("optimizer", None)
-    transform = others.pop("transform", None)
-    given = {key: value for key, value in parse_overrides(to_words(shared_settings)).items() if key in RATES}
-    given |= {key: value for key, value in others.items() if key.startswith("optimizer.")}
-    with bring_optimizer_and_transform(optimizer, transform, given, out, row) as settings:
-        yield others | settings
+    """Register the ``optimizer`` and ``transform`` of a comparison's row, and yield its settings with their names."""
+    other_settings = flatten(row_settings)
+    optimizer = other_settings.pop("optimizer", None)
+    transform = other_settings.pop("transform", None)
+    overrides = {key: value for key, value in parse_overrides(to_words(shared_settings)).items() if key in RATES}
+    overrides |= {key: value for key, value in other_settings.items() if key.startswith("optimizer.")}
+    with bring_optimizer_and_transform(optimizer, transform, overrides, out, row) as settings:
+        yield other_settings | settings
 
 
-def _adopt_rates(optimizer: OptimizerFactory, given: Mapping[str, Any]) -> dict[str, float]:
-    """Return the optimiser's own rates as settings, except those that are given. A recipe's suit another optimiser."""
+def _adopt_rates(optimizer: OptimizerFactory, overrides: Mapping[str, Any]) -> dict[str, float]:
+    """Return the optimiser's learning rate and weight decay as settings, except those that the user overrides.
+
+    They replace the recipe's values, which were chosen for another optimiser.
+    """
     rates = read_rates(optimizer)
     for key in ("optimizer.betas", "optimizer.momentum"):
-        if key in given:
+        if key in overrides:
             raise ConfigError(f"{key} is for medvid's optimisers. Give it to your own, with functools.partial.")
-    if rates.weight_decay is None and given.get("optimizer.weight_decay"):
+    if rates.weight_decay is None and overrides.get("optimizer.weight_decay"):
         raise ConfigError("Your optimiser has no weight_decay. Leave optimizer.weight_decay out.")
     values = rates.lr, rates.weight_decay or 0.0
-    return {key: value for key, value in zip(RATES, values, strict=True) if key not in given}
+    return {key: value for key, value in zip(RATES, values, strict=True) if key not in overrides}

@@ -1,4 +1,7 @@
-"""Apply a program's transform to training clips, check what it returns, and try it on made-up clips."""
+"""Custom augmentation: apply a user's transform to training clips, validate its results, and test it beforehand.
+
+The tests put a small rectangle (a *marker*) into a synthetic video and its mask, and check where it is moved.
+"""
 
 import pickle
 import random
@@ -25,22 +28,22 @@ from medvid_core.errors import ConfigError
 from medvid_core.models.info import ModelInfo
 from medvid_core.tasks import masks_of
 
-_CONTRACT = "It gets (video, mask), uint8 [T,3,H,W] and [T,H,W], and returns both."
+_SIGNATURE_HINT = "It gets (video, mask), uint8 [T,3,H,W] and [T,H,W], and returns both."
 
 _TRIAL_PIXELS = 2**22
-"""A trial transforms about so many pixels, but at least 8 and at most 48 clips."""
+"""A test transforms about this many pixels, but at least 8 and at most 48 clips."""
 
 _DARK = 30
 _BRIGHT = 220
 _VISIBLE = 40
-"""The grey levels of a marker in two trial clips. A smaller difference after a transform no longer locates it."""
+"""The grey levels of a marker in two test clips, and the smallest difference that locates it after a transform."""
 
-_MARKER_PLACES = ((0, 1 / 8, 5 / 16), (1 / 2, 3 / 8, 9 / 16), (1 / 2, 11 / 16, 3 / 8))
+_MARKER_POSITIONS = ((0, 1 / 8, 5 / 16), (1 / 2, 3 / 8, 9 / 16), (1 / 2, 11 / 16, 3 / 8))
 """The frame, top and left of markers, as fractions of the clip, away from the axes of symmetry of a frame."""
 
 _STRAY_FRACTION = 0.25
-_LEAST_SHIFT_PX = 1.5
-"""A marker has moved if so many of its pixels lie elsewhere, and its centre is so far away."""
+_MIN_SHIFT_PX = 1.5
+"""A marker has moved if this fraction of its pixels lies elsewhere, and its centre has shifted by this distance."""
 
 
 @dataclass(frozen=True)
@@ -54,11 +57,11 @@ class _MarkerTrace:
 
 @dataclass(frozen=True)
 class ClipTransform:
-    """A program's transform, seeded and checked. The loader's workers get a copy, even of a lambda.
+    """A user's transform, with seeding and validation. It can be pickled for the loader's workers, even as a lambda.
 
     Attributes:
         function: takes and returns ``(video, mask)``, or the video alone.
-        highest_class: the largest number that a mask may hold; 0 if no masks are predicted.
+        highest_class: the largest class index that a mask may hold; 0 if no masks are predicted.
     """
 
     function: Callable[..., Any]
@@ -75,10 +78,10 @@ class ClipTransform:
 
     @cached_property
     def takes_mask(self) -> bool:
-        """Whether the function has a second argument for the mask. One with a default must be named like it."""
+        """Whether the function has a second argument for the mask. An optional one must have "mask" in its name."""
         arguments = list_arguments(self.function)
         if any(argument.kind is argument.VAR_POSITIONAL for argument in arguments):
-            return bool(self.highest_class)  # some of torchvision's, such as RandAugment, refuse any mask
+            return bool(self.highest_class)  # some of torchvision's, such as RandAugment, reject any mask
         positional = [argument for argument in arguments if argument.kind <= argument.POSITIONAL_OR_KEYWORD]
         return any(second.default is second.empty or "mask" in second.name for second in positional[1:2])
 
@@ -88,13 +91,14 @@ class ClipTransform:
         Raises:
             ConfigError: the result is not such a clip, or pixels have moved away from points or other streams.
         """
-        others = [*clip.points, *clip.streams]
-        if others:
-            self._require_pixels_in_place(clip.video, seed, others)
+        other_annotations = [*clip.points, *clip.streams]
+        if other_annotations:
+            self._require_pixels_in_place(clip.video, seed, other_annotations)
         video, mask = self.apply_seeded(clip.video, clip.mask, seed)
-        unlabelled = (clip.mask == UNLABELLED).flatten(1).all(1)  # a rotation would fill their corners with background
+        # Frames without labels must stay so, although a rotation fills their corners with background.
+        is_unlabelled_frame = (clip.mask == UNLABELLED).flatten(1).all(1)
         clip.video = video
-        clip.mask = mask.masked_fill(unlabelled[:, None, None], UNLABELLED)
+        clip.mask = mask.masked_fill(is_unlabelled_frame[:, None, None], UNLABELLED)
 
     def apply_seeded(self, video: Tensor, mask: Tensor, seed: int) -> tuple[Tensor, Tensor]:
         """Call `apply` with random numbers that depend only on a seed."""
@@ -105,17 +109,18 @@ class ClipTransform:
         """Return the transformed video and mask as uint8, in the shapes that they had."""
         from torchvision import tv_tensors  # it takes a second to import
 
-        own_video = tv_tensors.Video(video.clone())  # the frame cache may share its tensors
+        video_copy = tv_tensors.Video(video.clone())  # the frame cache may share its tensors
         if not self.takes_mask:
-            return _check_video(self.function(own_video), video.shape), mask
-        returned = self.function(own_video, tv_tensors.Mask(mask.clone()))
-        if not isinstance(returned, tuple | list) or len(returned) != 2:
-            raise ConfigError(f"Your transform returns {_describe(returned)}. {_CONTRACT}")
-        new_video = _check_video(returned[0], video.shape)
-        return new_video, _check_mask(returned[1], mask.shape, self.highest_class) if self.highest_class else mask
+            return _check_video(self.function(video_copy), video.shape), mask
+        result = self.function(video_copy, tv_tensors.Mask(mask.clone()))
+        if not isinstance(result, tuple | list) or len(result) != 2:
+            raise ConfigError(f"Your transform returns {_describe_value(result)}. {_SIGNATURE_HINT}")
+        new_video = _check_video(result[0], video.shape)
+        new_mask = _check_mask(result[1], mask.shape, self.highest_class) if self.highest_class else mask
+        return new_video, new_mask
 
     def trace_visible_marker(self, video: Tensor, seed: int) -> _MarkerTrace:
-        """Trace markers until one stays in the video. One that has vanished may be erased as well as cropped away."""
+        """Try markers until one stays visible. A marker that vanished may have been erased as well as cropped away."""
         for marker in _make_markers(len(video), video.shape[-2:]):
             trace = self._trace_marker(video, marker, seed)
             if trace.in_video.any():
@@ -136,12 +141,12 @@ class ClipTransform:
         in_video = difference > max(_VISIBLE, int(difference.max()) // 2)
         return _MarkerTrace(marker, in_video, in_mask=(mask != 0) & (mask != UNLABELLED))
 
-    def _require_pixels_in_place(self, video: Tensor, seed: int, others: Sequence[str]) -> None:
+    def _require_pixels_in_place(self, video: Tensor, seed: int, other_annotations: Sequence[str]) -> None:
         trace = self.trace_visible_marker(_make_trial_video(len(video), video.shape[-2:]), seed)
         if _has_moved(trace.in_video, trace.before):
             raise ConfigError(
-                f"Your transform moves pixels, but cannot move {', '.join(others)} with them. Let it change only "
-                "colours, and use the settings augment.… to move clips."
+                f"Your transform moves pixels, but cannot move {', '.join(other_annotations)} with them. Let it change "
+                "only colours, and use the settings augment.… to move clips."
             )
 
 
@@ -150,11 +155,12 @@ def _unpickle_transform(function: bytes, highest_class: int) -> ClipTransform:
 
 
 def build_transform(name: str, info: ModelInfo) -> ClipTransform | None:
-    """Return the transform that ``augment.transform`` names, if any. PluginError: the call has not brought it."""
+    """Return the transform that ``augment.transform`` names, if any. Raises a `PluginError` if it is not registered."""
     if not name:
         return None
     output = masks_of(info.outputs)
-    return ClipTransform(get_object("transform", name), 0 if output is None else max(1, len(output.classes) - 1))
+    highest_class = 0 if output is None else max(1, len(output.classes) - 1)
+    return ClipTransform(get_object("transform", name), highest_class)
 
 
 @contextmanager
@@ -162,19 +168,20 @@ def _seed_generators(seed: int) -> Iterator[None]:
     """Seed the global generators of PyTorch, NumPy and Python until the block ends."""
     python_state = random.getstate()
     numpy_state = np.random.get_state()
-    own_seed = int(np.random.SeedSequence(seed).generate_state(1)[0])  # medvid's own changes draw from the seed itself
+    # The built-in augmentations use the seed itself, so the transform gets a derived one.
+    transform_seed = int(np.random.SeedSequence(seed).generate_state(1)[0])
     try:
         with torch.random.fork_rng([]):
-            torch.default_generator.manual_seed(own_seed)
-            np.random.seed(own_seed)
-            random.seed(own_seed)
+            torch.default_generator.manual_seed(transform_seed)
+            np.random.seed(transform_seed)
+            random.seed(transform_seed)
             yield
     finally:
         random.setstate(python_state)
         np.random.set_state(numpy_state)
 
 
-def _describe(value: object) -> str:
+def _describe_value(value: object) -> str:
     if isinstance(value, Tensor | np.ndarray):
         return f"an array of shape {list(value.shape)}"
     return "None" if value is None else f"a {type(value).__name__}"
@@ -184,12 +191,14 @@ def _as_tensor(value: object, role: str) -> Tensor:
     if isinstance(value, np.ndarray):
         return torch.from_numpy(value.copy())  # that of np.flip has negative strides
     if not isinstance(value, Tensor):
-        raise ConfigError(f"Your transform returns {_describe(value)} as the {role}. Return a tensor or an array.")
+        raise ConfigError(
+            f"Your transform returns {_describe_value(value)} as the {role}. Return a tensor or an array."
+        )
     return value.detach().as_subclass(Tensor).cpu()
 
 
-def _check_video(returned: object, shape: torch.Size) -> Tensor:
-    video = _as_tensor(returned, "video")
+def _check_video(result: object, shape: torch.Size) -> Tensor:
+    video = _as_tensor(result, "video")
     if video.shape not in (shape, (shape[0], 1, *shape[2:])):
         raise ConfigError(
             f"Your transform returns a video of shape {list(video.shape)} for one of {list(shape)}. Keep the shape, "
@@ -207,8 +216,8 @@ def _check_video(returned: object, shape: torch.Size) -> Tensor:
     return video.expand(shape).contiguous()
 
 
-def _check_mask(returned: object, shape: torch.Size, highest_class: int) -> Tensor:
-    mask = _as_tensor(returned, "mask")
+def _check_mask(result: object, shape: torch.Size, highest_class: int) -> Tensor:
+    mask = _as_tensor(result, "mask")
     if mask.shape != shape:
         raise ConfigError(
             f"Your transform returns a mask of shape {list(mask.shape)} for one of {list(shape)}. Keep the shape."
@@ -225,8 +234,9 @@ def _check_mask(returned: object, shape: torch.Size, highest_class: int) -> Tens
 
 
 def check_transform(name: str, info: ModelInfo) -> None:
-    """Refuse a transform that fails, does not follow its seed, or separates frames from their masks or their times."""
-    if (transform := build_transform(name, info)) is None:
+    """Reject a transform that fails, ignores its seed, moves frames without their masks, or reorders frames."""
+    transform = build_transform(name, info)
+    if transform is None:
         return
     video = _make_trial_video(info.frames, info.size)
     with leave_no_trace():
@@ -238,8 +248,8 @@ def check_transform(name: str, info: ModelInfo) -> None:
                 raise
             except Exception as error:
                 raise ConfigError(
-                    f"Your transform fails on a made-up clip: {quote_error(error)}. {_CONTRACT} For a transform of "
-                    "another library, write a function of this form that calls it."
+                    f"Your transform fails on a made-up clip: {quote_error(error)}. {_SIGNATURE_HINT} For a transform "
+                    "of another library, write a function of this form that calls it."
                 ) from error
             if not all(map(torch.equal, first, second, strict=True)):
                 raise ConfigError(
@@ -255,13 +265,13 @@ def check_transform(name: str, info: ModelInfo) -> None:
                 )
             if transform.highest_class and _has_moved(trace.in_video[is_marked_frame], trace.in_mask[is_marked_frame]):
                 raise ConfigError(
-                    f"Your transform does not move the masks with the frames. {_CONTRACT} Move both in the same way, "
-                    "as torchvision.transforms.v2 does if it gets both in one call."
+                    f"Your transform does not move the masks with the frames. {_SIGNATURE_HINT} Move both in the same "
+                    "way, as torchvision.transforms.v2 does if it gets both in one call."
                 )
 
 
 def probe_transform(name: str, info: ModelInfo, perturbation: float) -> Results:
-    """Yield what a transform makes of a made-up clip, in several draws."""
+    """Yield the changes that a transform makes to a synthetic clip, over several random trials."""
     transform = build_transform(name, info)
     assert transform is not None
     video = _make_trial_video(info.frames, info.size)
@@ -270,10 +280,10 @@ def probe_transform(name: str, info: ModelInfo, perturbation: float) -> Results:
     mask = video[:, 0] % (transform.highest_class + 1)
     video_changes = []
     mask_changes = []
-    for draw in range(_count_trials(info)):
+    for trial in range(_count_trials(info)):
         new_video, new_mask = transform.apply(video, mask)
-        video_changes.append(sum_buckets([(str(draw), new_video.float() - video)]))
-        mask_changes.append(sum_buckets([(str(draw), new_mask.float() - mask)]))
+        video_changes.append(sum_buckets([(str(trial), new_video.float() - video)]))
+        mask_changes.append(sum_buckets([(str(trial), new_mask.float() - mask)]))
     yield f"{VALUES}: clips", (torch.stack(video_changes), torch.stack(mask_changes))
 
 
@@ -290,22 +300,22 @@ def _make_trial_video(frames: int, size: Sequence[int]) -> Tensor:
 def _make_markers(frames: int, size: Sequence[int]) -> Iterator[Tensor]:
     """Yield small rectangles, each in one frame, as bool [T,H,W]."""
     height, width = size
-    for place in _MARKER_PLACES:
+    for position in _MARKER_POSITIONS:
         marker = torch.zeros(frames, height, width, dtype=torch.bool)
-        frame, top, left = (int(fraction * length) for fraction, length in zip(place, marker.shape, strict=True))
+        frame, top, left = (int(fraction * length) for fraction, length in zip(position, marker.shape, strict=True))
         marker[frame, top : top + max(4, height // 10), left : left + max(4, width // 10)] = True
         yield marker
 
 
 def _has_moved(pixels: Tensor, region: Tensor) -> bool:
-    """Whether some pixels [T,H,W] have left a region, in any frame: both their outline and their centre have.
+    """Return whether pixels [T,H,W] have left a region, in any frame: both their outline and their centre must move.
 
-    Blurring changes only the former, and erasing a part only the latter.
+    Blurring changes only the outline, and partial erasing only the centre.
     """
-    widened = F.max_pool2d(region.any(0)[None].float(), 3, stride=1, padding=1).bool()
-    if (pixels & ~widened).sum() <= _STRAY_FRACTION * pixels.sum():
+    dilated_region = F.max_pool2d(region.any(0)[None].float(), 3, stride=1, padding=1).bool()
+    if (pixels & ~dilated_region).sum() <= _STRAY_FRACTION * pixels.sum():
         return False
     if not region.any():  # a crop has cut it off, and may have left a sliver of the pixels
         return bool(pixels[:, 2:-2, 2:-2].any())
     centres = [points.nonzero()[:, 1:].float().mean(0) for points in (pixels, region)]
-    return bool(torch.dist(centres[0], centres[1]) > _LEAST_SHIFT_PX)
+    return bool(torch.dist(centres[0], centres[1]) > _MIN_SHIFT_PX)

@@ -42,7 +42,7 @@ callbacks = [raise_weight, Counter(4), partial(scale, by=0.5)]
 
 @pytest.fixture(autouse=True)
 def _new_program(monkeypatch):
-    monkeypatch.setattr(callback_fingerprints, "_state", set())
+    monkeypatch.setattr(callback_fingerprints, "_mutable_state_names", set())
 
 
 def run_script(old="", new=""):

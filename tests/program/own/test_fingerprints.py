@@ -326,7 +326,7 @@ def test_namesakes_are_numbered_and_rows_keep_their_names(tmp_path):
 @pytest.mark.parametrize("label", ["unet_128128", "unet_facade", "unet_2", "decade"])
 def test_a_table_shows_the_whole_name_whichever_release_has_stored_it(tmp_path, label):
     module = type(label, (nn.Identity,), {})()
-    earlier = naming._add_checksum(specs.choose_name(module), module)
+    earlier = naming._make_legacy_name(specs.choose_name(module), module)
     write_run(tmp_path / "fold0", earlier)
     with bring_model(module) as new, bring_model(module, out=tmp_path) as continued:
         assert continued == earlier

@@ -152,7 +152,7 @@ def test_a_run_leaves_out_the_head_that_only_terms_of_weight_0_read(tmp_path):
 def test_a_series_that_began_with_an_untrained_head_goes_on_with_it(monkeypatch, tmp_path):
     words = [*list_small_paper_settings(), "loss=dice-ce"]
     with monkeypatch.context() as as_in_0_9_0:
-        as_in_0_9_0.setattr("medvid.settings.composition.leave_out_untrained_heads", lambda *arguments: False)
+        as_in_0_9_0.setattr("medvid.settings.composition.disable_untrained_heads", lambda *arguments: False)
         as_in_0_9_0.setattr("medvid.own.heads.needs_trial", lambda *arguments: False)
         run = medvid.train("vivim", None, words, weights="random", out=tmp_path / "earlier")
     new = medvid.train("vivim", None, words, weights="random", out=tmp_path / "new")
