@@ -1,4 +1,7 @@
-"""The few settings of clips that commands take for a trained model, such as ``clip.adapt``."""
+"""The few clip settings that can be overridden when a trained model is used.
+
+One is ``clip.adapt``, which switches test-time normalisation on or off.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -11,31 +14,37 @@ from medvid_core.errors import ConfigError
 STAGE = "model.temporal_stage"
 
 
-def parse_adapt(words: Sequence[str]) -> bool | None:
-    """Return the value of ``clip.adapt``, or None. ConfigError: it cannot be used, or another setting is given."""
-    if others := [word for word in words if not word.startswith("clip.adapt=")]:
-        raise ConfigError(f"{others[0]} cannot be set here. Only clip.adapt=false or clip.adapt=true can.")
-    return parse_clip_settings(words).get("adapt")
+def parse_adapt(overrides: Sequence[str]) -> bool | None:
+    """Return the value of ``clip.adapt``, or None. Raises a `ConfigError` for an invalid value or any other setting."""
+    unsupported = [override for override in overrides if not override.startswith("clip.adapt=")]
+    if unsupported:
+        raise ConfigError(f"{unsupported[0]} cannot be set here. Only clip.adapt=false or clip.adapt=true can.")
+    return parse_clip_settings(overrides).get("adapt")
 
 
-def expand_stage_setting(words: Sequence[str], has_stage: bool) -> list[str]:
-    """Replace ``model.temporal_stage=false`` by the settings under which a network is shown each frame alone.
+def expand_stage_setting(overrides: Sequence[str], has_stage: bool) -> list[str]:
+    """Replace ``model.temporal_stage=false`` by single-frame clip settings, which disable the temporal refinement.
 
     Raises:
         ConfigError: the model has no temporal stage, or the value is neither true nor false.
     """
-    own = [word for word in words if STAGE in parse_overrides([word])]
-    if own and not has_stage:
+    stage_overrides = [override for override in overrides if STAGE in parse_overrides([override])]
+    if stage_overrides and not has_stage:
         raise ConfigError(f"This model has no temporal stage. Leave {STAGE} out.")
-    if not isinstance(is_on := parse_overrides(own).get(STAGE, True), bool):
-        raise ConfigError(f"{STAGE} must be true or false, not {is_on!r}.")
-    alone = [] if is_on else ["clip.frames=1", "clip.overlap=0", "clip.blend=centre"]
-    return [word for word in words if word not in own] + alone
+    is_enabled = parse_overrides(stage_overrides).get(STAGE, True)
+    if not isinstance(is_enabled, bool):
+        raise ConfigError(f"{STAGE} must be true or false, not {is_enabled!r}.")
+    single_frame_overrides = [] if is_enabled else ["clip.frames=1", "clip.overlap=0", "clip.blend=centre"]
+    return [override for override in overrides if override not in stage_overrides] + single_frame_overrides
 
 
-def parse_clip_settings(words: Sequence[str]) -> dict[str, Any]:
-    """Return the values of some words ``clip.KEY=VALUE``, by key. ConfigError: one cannot be used."""
-    asked = {key.removeprefix("clip."): value for key, value in parse_overrides(words).items()}
-    any_length = {"frames": 2**16, "size": (1, 1)}  # an overlap is checked later, against the model's own clips
-    clip = build_section(f"{ClipConfig.__module__}:ClipConfig", "clip", {**any_length, **asked})
-    return {key: getattr(clip, key) for key in asked}
+def parse_clip_settings(overrides: Sequence[str]) -> dict[str, Any]:
+    """Parse and validate ``clip.KEY=VALUE`` overrides, and return their typed values by key.
+
+    Raises:
+        ConfigError: a key or a value is invalid.
+    """
+    values = {key.removeprefix("clip."): value for key, value in parse_overrides(overrides).items()}
+    placeholders = {"frames": 2**16, "size": (1, 1)}  # an overlap is checked later, against the model's own clips
+    clip = build_section(f"{ClipConfig.__module__}:ClipConfig", "clip", {**placeholders, **values})
+    return {key: getattr(clip, key) for key in values}

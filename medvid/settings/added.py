@@ -1,7 +1,7 @@
 """The settings that a derived model adds to those of its base model. Imports no torch.
 
-`ModelSpec.config` is a reference to a dataclass. That of such a model holds all that defines the class, so any process
-can resolve it, and unpickle its instances.
+`ModelSpec.config` is a ``"module:attribute"`` reference to a dataclass. For a derived model, the attribute's name
+encodes the whole definition of the class. So any process can build the class, and unpickle its instances.
 """
 
 import dataclasses
@@ -48,17 +48,20 @@ def parse_added_settings(settings: object) -> dict[str, Any]:
 
 
 def _infer_type(default: object) -> Any:
+    """Return the type of a setting with this default, or None if no setting can have that type."""
     if isinstance(default, list | tuple):
         types = {_infer_type(item) for item in default}
-        item_type = float if types == {int, float} else types.pop() if len(types) == 1 else None
+        if types == {int, float}:
+            types = {float}
+        item_type = types.pop() if len(types) == 1 else None
         return tuple[item_type, ...] if item_type in (bool, int, float, str) else None  # type: ignore[valid-type]
     if isinstance(default, float) and not math.isfinite(default):
         return None
     return type(default) if type(default) in (bool, int, float, str) else None
 
 
-def refer_to_config(base: str, defaults: Mapping[str, Any]) -> str:
-    """Return the reference to the settings of the model ``base``, extended by these."""
+def make_config_reference(base: str, defaults: Mapping[str, Any]) -> str:
+    """Return a reference to the config class of the model ``base``, extended by settings with these defaults."""
     definition = quote(json.dumps([base, defaults]), safe="").replace(".", "%2E")  # pickle splits names at dots
     return f"{__name__}:{_PREFIX}{definition}"
 
@@ -70,25 +73,25 @@ def list_added_keys(model: ModelSpec) -> set[str]:
 
 @functools.cache
 def __getattr__(name: str) -> type:
-    """Make the class of `refer_to_config`. ConfigError: the base model has one of the new settings."""
+    """Build the class that `make_config_reference` refers to. Raises a `ConfigError` if a setting is not new."""
     if not name.startswith(_PREFIX):
         raise AttributeError(name)
     base, defaults = parse_json(unquote(name.removeprefix(_PREFIX)))
-    parent = resolve(registry().get(ModelSpec, base).config)
-    if taken := [key for key in defaults if hasattr(parent(), key)]:
+    base_class = resolve(registry().get(ModelSpec, base).config)
+    if existing_keys := [key for key in defaults if hasattr(base_class(), key)]:
         raise ConfigError(
-            f"{base} has model.{taken[0]} already. Give its value in recipe, or name your setting otherwise."
+            f"{base} has model.{existing_keys[0]} already. Give its value in recipe, or name your setting otherwise."
         )
     fields = [
         (key, _infer_type(default), dataclasses.field(default=tuple(default) if isinstance(default, list) else default))
         for key, default in defaults.items()
     ]
     config_class = dataclasses.make_dataclass(
-        parent.__name__,
+        base_class.__name__,
         fields,
-        bases=(parent,),
-        namespace={"__doc__": parent.__doc__},
-        frozen=parent.__dataclass_params__.frozen,
+        bases=(base_class,),
+        namespace={"__doc__": base_class.__doc__},
+        frozen=base_class.__dataclass_params__.frozen,
         kw_only=True,
         module=__name__,
     )

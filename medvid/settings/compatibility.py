@@ -1,4 +1,4 @@
-"""Which components fit the outputs of a run: the usual loss, and refusals that name a choice that works."""
+"""Check that a model, loss or metric supports the tasks of a run's outputs, and suggest one that does."""
 
 from collections.abc import Iterable, Sequence
 
@@ -11,40 +11,45 @@ LOSS_OF_ANY_OUTPUTS = "auto"
 
 
 def choose_usual_loss(outputs: Iterable[OutputSpec]) -> str:
-    """Return the name of the loss that the tasks of these outputs have in common, or else of one that trains any."""
+    """Return the name of the default loss that the tasks of these outputs share, or else ``auto``."""
     names = {task_of(output).loss for output in outputs}
     return names.pop() if len(names) == 1 else LOSS_OF_ANY_OUTPUTS
 
 
 def serves(spec: ModelSpec | LossSpec | MetricSpec, outputs: Iterable[OutputSpec]) -> bool:
-    """Whether a component is made for the tasks of all these outputs."""
+    """Return whether a component supports the tasks of all these outputs."""
     return all(output.task in spec.tasks for output in outputs)
 
 
 def require_tasks(spec: ModelSpec | LossSpec | MetricSpec, outputs: Sequence[OutputSpec]) -> None:
-    """Refuse outputs of a task that a component is not made for.
+    """Check that a component supports the tasks of all outputs.
 
     Raises:
-        ConfigError: naming the component, the first such output, and what to choose instead.
+        ConfigError: it does not. The message names the first such output, and an alternative.
     """
     if not serves(spec, outputs):
-        check_tasks(spec, outputs, _advise(spec, outputs))
+        check_tasks(spec, outputs, _suggest_alternative(spec, outputs))
 
 
-def _advise(spec: ModelSpec | LossSpec | MetricSpec, outputs: Sequence[OutputSpec]) -> str:
+def _suggest_alternative(spec: ModelSpec | LossSpec | MetricSpec, outputs: Sequence[OutputSpec]) -> str:
     """Return what to choose in place of a component; empty if nothing that is installed would do."""
     if isinstance(spec, MetricSpec):
         return "Leave it out, or set metrics=auto"
-    choice = _suggest_model(spec, outputs) if isinstance(spec, ModelSpec) else f"Set loss={choose_usual_loss(outputs)}"
-    served = [output.name for output in outputs if output.task in spec.tasks]
-    if choice and served:
-        return f"{choice}, or leave the rest out with {quoted(f'outputs=[{",".join(served)}]')}"
-    return choice
+    suggestion = (
+        _suggest_model(spec, outputs) if isinstance(spec, ModelSpec) else f"Set loss={choose_usual_loss(outputs)}"
+    )
+    supported_names = [output.name for output in outputs if output.task in spec.tasks]
+    if suggestion and supported_names:
+        return f"{suggestion}, or leave the rest out with {quoted(f'outputs=[{",".join(supported_names)}]')}"
+    return suggestion
 
 
-def _suggest_model(refused: ModelSpec, outputs: Sequence[OutputSpec]) -> str:
-    """Name a model for the first output that another has refused: one that takes any video, and can be planned."""
-    output = next(output for output in outputs if output.task not in refused.tasks)
+def _suggest_model(rejected_model: ModelSpec, outputs: Sequence[OutputSpec]) -> str:
+    """Suggest a model for the first unsupported output.
+
+    Models are preferred that support all outputs, need no preprocessor, and offer the planner the most candidates.
+    """
+    output = next(output for output in outputs if output.task not in rejected_model.tasks)
     installed = registry()
     models = [spec for spec in installed.specs(ModelSpec) if output.task in spec.tasks and not spec.needs_weights]
     if not models:

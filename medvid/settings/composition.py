@@ -1,12 +1,24 @@
-"""Merge the settings of a run from all their sources.
+"""Resolve a run's configuration by merging the settings from all sources. Each value keeps a record of its origin.
 
-Precedence, lowest first: core defaults, the model's clip and recipe, preset, the model's settings for its built-in data
-set, data set, the preset's clip size, a published method (which replaces the recipe), what the model's settings imply,
-``--weights``, the plan of ``preset=auto``, the recipe of a derived model, ``accelerate launch``,
-``--config file.yaml``, ``key=value``. Each value remembers which of these it came from.
+The sources, from lowest to highest precedence:
 
-Nothing in a configuration is ever executed or looked up. Where people write ``${``, they expect an expression, so it is
-refused unless it is marked as text or is part of an existing path; from any other source it is plain text.
+1. the core defaults
+2. the model's clip shape and recipe (its default training settings)
+3. the preset
+4. the model's settings for its built-in data set
+5. the data set's defaults
+6. the preset's clip size
+7. a published method, which replaces the recipe
+8. settings implied by the model's settings
+9. settings that go with ``--weights``
+10. the plan of ``preset=auto``
+11. the recipe of a derived model
+12. the options of ``accelerate launch``
+13. ``--config file.yaml``
+14. ``key=value`` overrides
+
+Nothing in a configuration is executed or interpolated. A user who writes ``${`` expects interpolation, so it is
+rejected unless it is marked as text or is part of an existing path. In the other sources it is plain text.
 """
 
 import dataclasses
@@ -15,17 +27,17 @@ from pathlib import Path
 from typing import Any
 
 from medvid.settings.datasets import choose_dataset, located
-from medvid.settings.heads import leave_out_untrained_heads
+from medvid.settings.heads import disable_untrained_heads
 from medvid.settings.layers import Layers, UserLayers
 from medvid.settings.loss_choice import choose_loss
-from medvid.settings.loss_terms import LossTerm, combine_terms, name_loss
+from medvid.settings.loss_terms import LossTerm, combine_terms, format_loss_name
 from medvid.settings.method import add_method, find_method
 from medvid.settings.origins import DEFAULT, Giver, Origin
 from medvid.settings.parsing import expand_short_keys, format_value, quoted_setting
 from medvid.settings.plan import Plan
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import AUTO_PRESET, NO_PREPROCESSOR, SECTIONS, TOP_LEVEL, Chosen, RunConfig
-from medvid.settings.stored import is_method
+from medvid.settings.stored import is_method_name
 from medvid_core import remedies
 from medvid_core.config.model import derive_settings, get_preset_settings
 from medvid_core.config.sections import build_section, typed_section
@@ -49,16 +61,16 @@ DEFAULT_DATASET = "echo-phantom"
 
 
 def _check_keys(layers: Layers, classes: Mapping[str, type]) -> None:
-    """Refuse every key that no section knows, and suggest the closest."""
-    known = set(TOP_LEVEL) | {f"{name}.name" for name in CHOSEN} | {"dataset.root"}
+    """Reject any unknown key, and suggest the closest known one."""
+    known_keys = set(TOP_LEVEL) | {f"{name}.name" for name in CHOSEN} | {"dataset.root"}
     for section, config_class in classes.items():
-        known |= {f"{section}.{item.name}" for item in dataclasses.fields(config_class)}
+        known_keys |= {f"{section}.{item.name}" for item in dataclasses.fields(config_class)}
     for key, (value, origin) in layers.values.items():
-        if key not in known:
+        if key not in known_keys:
             section = key.partition(".")[0]
-            chosen = layers.get(f"{section}.name") if section in CHOSEN else None
-            owner = f" with {section}={chosen}" if chosen else ""
-            remedy = remedies.for_key(key, value, known)
+            component_name = layers.get(f"{section}.name") if section in CHOSEN else None
+            owner = f" with {section}={component_name}" if component_name else ""
+            remedy = remedies.for_key(key, value, known_keys)
             raise ConfigError(f"Unknown key {key!r} (value {value!r}, {origin}){owner}. {remedy}")
 
 
@@ -70,32 +82,33 @@ def choose_model(registry: Registry, model: str | None, user: Layers) -> ModelSp
     return registry.get(ModelSpec, str(name))
 
 
-def _refuse_removed_settings(model: ModelSpec, user: Layers) -> None:
-    """Name ``train.method`` to those who ask for a published method in another way."""
+def _reject_removed_settings(model: ModelSpec, user: Layers) -> None:
+    """Reject the obsolete ways to select a published method, and point to ``train.method``."""
     if "train.published_network" in user.values:
         if model.methods and str(user.get("train.published_network")).lower() == "true":
             raise ConfigError(f"There is no train.published_network. Set train.method={model.methods[0].name}.")
         raise ConfigError("There is no train.published_network. Leave it out.")
-    if is_method(model, preset := user.get("preset")):
+    preset = user.get("preset")
+    if is_method_name(model, preset):
         raise ConfigError(
             f"{preset} is a method of {model.name}, and not a preset. Set train.method={preset}. To go on with a "
             f"cv or compare that began with it, set preset={FULL_PRESET}: every row that has begun keeps its settings."
         )
 
 
-def _check_file(model: ModelSpec, user: UserLayers, called_for: Settings, weights: bool) -> None:
-    """Refuse a run's full configuration if it would silently override what other weights or settings now call for."""
-    before = derive_settings(model, {**user.stored, "weights": weights})
-    lost = [
+def _check_file_overrides(model: ModelSpec, user: UserLayers, required_settings: Settings, has_weights: bool) -> None:
+    """Reject a stored run's config file if it would silently override settings that new weights or overrides imply."""
+    previously_implied = derive_settings(model, {**user.stored, "weights": has_weights})
+    overridden = [
         quoted_setting(key, value)
-        for key, value in called_for.items()
+        for key, value in required_settings.items()
         if user.origin(key) == user.file
-        and format_value(value) not in (format_value(user.stored[key]), format_value(before.get(key)))
+        and format_value(value) not in (format_value(user.stored[key]), format_value(previously_implied.get(key)))
     ]
-    if lost:
+    if overridden:
         raise ConfigError(
             f"{user.file} would override settings that go with the weights or settings you gave. Leave --config out, "
-            f"or set them yourself: {' '.join(lost)}"
+            f"or set them yourself: {' '.join(overridden)}"
         )
 
 
@@ -117,12 +130,12 @@ def compose(
         registry: the installed plugins.
         model: the model's name (``--model``); None when the file or an override names it.
         data: a data set's name or a path (``--data``); None for the built-in phantom that the model's recipe names.
-        overrides: ``key=value`` words.
+        overrides: ``key=value`` overrides.
         config_file: a YAML file, such as another run's ``config.yaml``.
         weights: the published weights that the run starts from.
-        plan: what was chosen from the data; with one, the preset is ``auto``.
-        command: the command whose own defaults apply, see ``ModelSpec.implies``.
-        is_resumed: whether the file's run goes on, so that the data are its own, wherever they lie.
+        plan: the settings that the planner chose from the data. With a plan, the preset is ``auto``.
+        command: the command whose specific defaults apply; see ``ModelSpec.implies``.
+        is_resumed: whether the run of ``config_file`` is being resumed. Its data then count as the same, even if moved.
         default_loss: the name of a loss that replaces that of the recipe, which cannot train these data.
 
     Raises:
@@ -133,21 +146,21 @@ def compose(
     user = UserLayers(overrides, config_file)
     model_spec = choose_model(registry, model, user)
     user.add_derived_recipe(model_spec)
-    _refuse_removed_settings(model_spec, user)
+    _reject_removed_settings(model_spec, user)
     recipe_dataset = str(expand_short_keys(model_spec.recipe).get("dataset.name", DEFAULT_DATASET))
     dataset_spec, root = choose_dataset(registry, data, user, recipe_dataset)
     named_dataset = user.get("dataset.name")
     if named_dataset is not None and registry.find("dataset", str(named_dataset)).spec is not dataset_spec:
         user.drop("dataset", user.file)  # the file's settings belong to another data set
     if not is_resumed:
-        user.drop_exceptions(root)
-    usual_preset = FULL_PRESET if data or root or user.get("dataset.name") else DEFAULT_PRESET
-    preset = str(user.get("preset") or (usual_preset if plan is None else AUTO_PRESET))
+        user.drop_safety_opt_outs(root)
+    default_preset = FULL_PRESET if data or root or user.get("dataset.name") else DEFAULT_PRESET
+    preset = str(user.get("preset") or (default_preset if plan is None else AUTO_PRESET))
     if preset == AUTO_PRESET and can_be_planned(model_spec) and plan is None and not user.repeats_run:
-        others = ", ".join(dict.fromkeys((*model_spec.presets, *PRESETS)))
-        raise ConfigError(f"preset=auto is for the commands train, cv and compare. Choose one of {others}.")
-    planned = {key: value for choice in (plan or Plan()).choices for key, value in choice.settings.items()}
-    method_name = user.get("train.method") or planned.get("train.method")
+        preset_names = ", ".join(dict.fromkeys((*model_spec.presets, *PRESETS)))
+        raise ConfigError(f"preset=auto is for the commands train, cv and compare. Choose one of {preset_names}.")
+    plan_settings = {key: value for choice in (plan or Plan()).choices for key, value in choice.settings.items()}
+    method_name = user.get("train.method") or plan_settings.get("train.method")
     method = find_method(model_spec, method_name) if method_name else None
     if method and user.get("preset") not in (None, AUTO_PRESET):
         raise ConfigError(f"train.method={method.name} does not go with preset={preset}. Leave one of them out.")
@@ -155,86 +168,99 @@ def compose(
     # 2. Collect their defaults.
     is_installed = normalise(recipe_dataset) in registry.names("dataset")
     is_recipe_dataset = is_installed and registry.find("dataset", recipe_dataset).spec is dataset_spec
-    original = resolve(dataset_spec.origin)(located(root)) if dataset_spec.origin and root else dataset_spec
-    layers = _collect_defaults(model_spec, original, preset, is_recipe_dataset, method)
+    original_dataset = dataset_spec
+    if dataset_spec.origin and root:  # a converted copy, such as shards, takes the defaults of its original
+        original_dataset = resolve(dataset_spec.origin)(located(root))
+    layers = _collect_defaults(model_spec, original_dataset, preset, is_recipe_dataset, method)
     if not (method or user.repeats_run) and layers.get("clip.balance_positions") is None:
         layers.add({"clip.balance_positions": True}, DEFAULT)
-    tasks = [task_named(name) for name in model_spec.tasks if name in original.tasks] or [Task()]
-    usual_loss = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
+    tasks = [task_named(name) for name in model_spec.tasks if name in original_dataset.tasks] or [Task()]
+    task_loss = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
     if default_loss or (plan is not None and layers.get("loss.name") is None):
         layers.drop("loss")  # a loss without a name would lose the class weights of a plan
-        layers.add({"loss.name": default_loss or usual_loss}, DEFAULT)
+        layers.add({"loss.name": default_loss or task_loss}, DEFAULT)
 
     # 3. Add what follows from the model's settings, from the initial weights and from the plan.
-    of_weights = weights.settings if weights else {}
-    facts = {"dataset.name": dataset_spec.name, "weights": weights is not None, "source": weights and weights.source}
-    facts["command"] = command
-    derived = derive_settings(model_spec, {**layers.plain(), **of_weights, **planned, **user.plain(), **facts})
-    layers.add(derived, Origin(Giver.MODEL_SETTINGS, (model_spec.name,)))
+    weights_settings = weights.settings if weights else {}
+    run_context = {
+        "dataset.name": dataset_spec.name,
+        "weights": weights is not None,
+        "source": weights and weights.source,
+    }
+    run_context["command"] = command
+    implied_settings = derive_settings(
+        model_spec, {**layers.plain(), **weights_settings, **plan_settings, **user.plain(), **run_context}
+    )
+    layers.add(implied_settings, Origin(Giver.MODEL_SETTINGS, (model_spec.name,)))
     if weights is not None:
-        layers.add(of_weights, Origin(Giver.WEIGHTS, (weights.name,)))
+        layers.add(weights_settings, Origin(Giver.WEIGHTS, (weights.name,)))
     if plan is not None:
         if method is None:  # the plan replaces the recipe's augmentation, and the clips that the data set suggests
             layers.drop("augment")
-            layers.drop("clip", Origin(Giver.DATASET, (original.name,)))
+            layers.drop("clip", Origin(Giver.DATASET, (original_dataset.name,)))
         _add_plan(layers, plan)
-    if user.repeats_run and (derived or of_weights):  # in a file that was written by hand, every value is meant
-        _check_file(model_spec, user, {**derived, **of_weights}, weights is not None)
+    # In a hand-written file every value is intended, so only a stored run's file is checked.
+    if user.repeats_run and (implied_settings or weights_settings):
+        _check_file_overrides(model_spec, user, {**implied_settings, **weights_settings}, weights is not None)
 
     # 4. Choose the loss and the preprocessor.
-    inherited_loss = layers.get("loss.name") or usual_loss
-    loss_terms = choose_loss(registry, layers, user, usual_loss)
+    inherited_loss = layers.get("loss.name") or task_loss
+    loss_terms = choose_loss(registry, layers, user, task_loss)
     preprocess_config, preprocess_name = _choose_preprocessor(registry, layers, user)
 
     # 5. Put the user's settings on top, record what was chosen, and validate the result.
     layers.values.update(user.values)
     layers.add({"preset": preset}, user.origin("preset"))
     layers.add(
-        {"model.name": _name_network(registry, model_spec)},
+        {"model.name": _get_stored_model_name(registry, model_spec)},
         Origin(Giver.OPTION, ("model",)) if model else user.origin("model.name"),
     )
     layers.add(
         {"dataset.name": registry.name_of("dataset", dataset_spec), "dataset.root": root},
         Origin(Giver.OPTION, ("data",)) if data else layers.origin("dataset.name"),
     )
-    layers.add({"loss.name": name_loss(loss_terms)}, layers.origin("loss.name"))
+    layers.add({"loss.name": format_loss_name(loss_terms)}, layers.origin("loss.name"))
     layers.add({"preprocess.name": preprocess_name}, layers.origin("preprocess.name"))
-    if isinstance(further := layers.get("train.unlabelled_data"), str) and further and "://" not in further:
-        place = str(Path(further).expanduser().resolve())  # a run may be resumed from another folder
-        layers.add({"train.unlabelled_data": place}, layers.origin("train.unlabelled_data"))
-    composed = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
-    if leave_out_untrained_heads(registry, layers, composed):
-        composed = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
-    given = Path(data) if data else None
+    unlabelled_data = layers.get("train.unlabelled_data")
+    if isinstance(unlabelled_data, str) and unlabelled_data and "://" not in unlabelled_data:
+        absolute_path = str(Path(unlabelled_data).expanduser().resolve())  # a run may be resumed from another folder
+        layers.add({"train.unlabelled_data": absolute_path}, layers.origin("train.unlabelled_data"))
+    resolved = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
+    if disable_untrained_heads(registry, layers, resolved):
+        resolved = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
+    data_path = Path(data) if data else None
     return dataclasses.replace(
-        composed,
+        resolved,
         weights=weights,
-        original=original.name,
+        original=original_dataset.name,
         plan=plan,
         method=method,
-        given_data=given,
+        given_data=data_path,
         inherited_loss=inherited_loss,
     )
 
 
-def _name_network(registry: Registry, model: ModelSpec) -> str:
-    """Return the name under which a run stores its model. One that is derived by a recipe alone is its base model."""
+def _get_stored_model_name(registry: Registry, model: ModelSpec) -> str:
+    """Return the model name that a run stores. For a model derived by a recipe alone, it is the base model's name."""
     is_base = model.base and not model.change
     return registry.name_of("model", registry.get(ModelSpec, model.base) if is_base else model)
 
 
 def accepts_settings(model: ModelSpec, settings: Settings) -> bool:
-    """Whether the ``model.…`` keys among these settings describe a valid network."""
-    own = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
+    """Return whether the ``model.…`` keys among these settings describe a valid network."""
+    model_values = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
     try:
-        build_section(model.config, "model", {name: value for name, value in own.items() if name != "name"})
+        build_section(model.config, "model", {name: value for name, value in model_values.items() if name != "name"})
     except ConfigError:
         return False
     return True
 
 
 def can_be_planned(model: ModelSpec) -> bool:
-    """Whether ``preset=auto`` makes a plan. Without candidates, a model must learn labels from random weights."""
+    """Return whether ``preset=auto`` can plan a run of this model.
+
+    A model without candidates or methods qualifies only if it is trained with labels, and needs no pretrained weights.
+    """
     suits_recipe = not model.needs_weights and "reconstruction" not in model.tasks
     return AUTO_PRESET not in model.presets and (bool(model.candidates or model.methods) or suits_recipe)
 
@@ -250,26 +276,26 @@ def _add_plan(layers: Layers, plan: Plan) -> None:
 def compose_data(
     registry: Registry, data: str | None, overrides: Sequence[str] = ()
 ) -> tuple[DatasetSpec, Path | str | None, Any]:
-    """Return a data set, its root and its own configuration, for no model in particular.
+    """Return a data set's spec, root and typed configuration, independently of any model.
 
     Args:
         registry: the installed plugins.
         data: a data set's name or a path.
-        overrides: ``dataset=NAME`` and ``dataset.KEY=VALUE`` words.
+        overrides: ``dataset=NAME`` and ``dataset.KEY=VALUE`` overrides.
 
     Raises:
         ConfigError: no data set reads the path, several do, or a setting does not fit.
     """
     user = UserLayers(overrides, None)
     spec, root = choose_dataset(registry, data, user, DEFAULT_DATASET)
-    own = {key: value for key, (value, _) in user.section("dataset").items() if key not in ("name", "root")}
-    return spec, located(root) if root else None, build_section(spec.config, "dataset", own)
+    dataset_values = {key: value for key, (value, _) in user.section("dataset").items() if key not in ("name", "root")}
+    return spec, located(root) if root else None, build_section(spec.config, "dataset", dataset_values)
 
 
 def _collect_defaults(
     model: ModelSpec, dataset: DatasetSpec, preset: str, is_recipe_dataset: bool, method: PublishedMethod | None
 ) -> Layers:
-    """Return all settings that the user need not give; later layers override earlier ones.
+    """Collect all settings that do not come from the user. Later layers override earlier ones.
 
     Args:
         model: the model.
@@ -280,7 +306,7 @@ def _collect_defaults(
     """
     if preset == AUTO_PRESET and can_be_planned(model):
         preset = "" if model.candidates else FULL_PRESET
-    of_preset = expand_short_keys(get_preset_settings(model, preset)) if preset else {}
+    preset_settings = expand_short_keys(get_preset_settings(model, preset)) if preset else {}
     layers = Layers()
     layers.add(TOP_LEVEL, DEFAULT)
     layers.add({"clip.frames": model.clip.frames, "clip.size": model.clip.size}, Origin(Giver.MODEL, (model.name,)))
@@ -295,15 +321,15 @@ def _collect_defaults(
         )
         return layers
     layers.add(expand_short_keys(model.recipe), Origin(Giver.RECIPE, (model.name,)))
-    layers.add(of_preset, Origin(Giver.PRESET, (preset,)))
+    layers.add(preset_settings, Origin(Giver.PRESET, (preset,)))
     if is_recipe_dataset:
         layers.add(expand_short_keys(model.embedded), Origin(Giver.MODEL_ON_DATASET, (model.name, dataset.name)))
     else:
         layers.drop("dataset")  # the recipe's settings for its own data set do not apply to others
     layers.add(expand_short_keys(dataset.defaults), Origin(Giver.DATASET, (dataset.name,)))
-    # a preset sizes network and clips together: with a data set's clips, it would be neither small nor full
+    # A preset sizes the network and the clips together, so its clip size wins over that of the data set.
     layers.add(
-        {key: of_preset[key] for key in ("clip.frames", "clip.size") if key in of_preset},
+        {key: preset_settings[key] for key in ("clip.frames", "clip.size") if key in preset_settings},
         Origin(Giver.PRESET, (preset,)),
     )
     return layers
@@ -315,12 +341,12 @@ def _choose_preprocessor(registry: Registry, layers: Layers, user: Layers) -> tu
     Raises:
         PluginError: no plugin offers it. ConfigError: it works on clips and cannot be chosen.
     """
-    of_recipe = str(layers.get("preprocess.name") or NO_PREPROCESSOR)
-    asked = user.get("preprocess.name")
-    name = of_recipe if asked is None else str(asked)
+    recipe_name = str(layers.get("preprocess.name") or NO_PREPROCESSOR)
+    user_name = user.get("preprocess.name")
+    name = recipe_name if user_name is None else str(user_name)
     spec = None if name == NO_PREPROCESSOR else registry.get(PreprocessorSpec, name)
-    same = of_recipe != NO_PREPROCESSOR and registry.find("preprocessor", of_recipe).spec is spec
-    if not same:  # the recipe's settings belong to the preprocessor that the recipe names
+    is_recipe_preprocessor = recipe_name != NO_PREPROCESSOR and registry.find("preprocessor", recipe_name).spec is spec
+    if not is_recipe_preprocessor:  # the recipe's settings belong to the preprocessor that the recipe names
         layers.drop("preprocess")
     if spec is None:
         return NO_SETTINGS, NO_PREPROCESSOR
@@ -349,24 +375,25 @@ def _build_config(
     }
     _check_keys(layers, classes)
     reserved = {"model": ("name",), "dataset": ("name", "root"), "loss": ("name",), "preprocess": ("name",)}
-    built: dict[str, Any] = {}
+    sections: dict[str, Any] = {}
     for section, config_class in classes.items():
-        values = {k: v for k, v in layers.section(section).items() if k not in reserved.get(section, ())}
-        built[section] = typed_section(config_class, section, values)
-    if built["clip"].fan_crop != "none" and layers.get("preprocess.name") != NO_PREPROCESSOR:
+        values = {key: value for key, value in layers.section(section).items() if key not in reserved.get(section, ())}
+        sections[section] = typed_section(config_class, section, values)
+    if sections["clip"].fan_crop != "none" and layers.get("preprocess.name") != NO_PREPROCESSOR:
         raise ConfigError(
-            f"clip.fan_crop={built['clip'].fan_crop} crops videos as recorded, but "
+            f"clip.fan_crop={sections['clip'].fan_crop} crops videos as recorded, but "
             f"preprocess={layers.get('preprocess.name')} changes them. Set clip.fan_crop=none "
             "or preprocess=none."
         )
-    metrics, outputs = _read_names("metrics", "a metric", layers), _read_names("outputs", "an output", layers)
+    metrics = _read_names("metrics", "a metric", layers)
+    outputs = _read_names("outputs", "an output", layers)
     check_setting(isinstance(layers.get("cache"), str | None), "cache", layers.get("cache"), "a folder")
     check_setting(len(metrics) > 0, "metrics", list(metrics), "the name of a metric, or a list of names")
     seed = converted(layers.get("seed"), int)
     if type(seed) is not int:
         raise ConfigError(f"seed={seed!r} ({layers.origin('seed')}) cannot be used: it must be an integer.")
     check_setting(0 <= seed < 2**63, "seed", seed, "from 0 to 2**63 - 1")
-    loss_terms = tuple(dataclasses.replace(term, config=built.pop(term.section)) for term in loss_terms)
+    loss_terms = tuple(dataclasses.replace(term, config=sections.pop(term.section)) for term in loss_terms)
     loss, loss_config = combine_terms(loss_terms)
     config = RunConfig(
         preset=str(layers.get("preset")),
@@ -374,20 +401,20 @@ def _build_config(
         metrics=metrics,
         outputs=outputs,
         data_root=layers.get("dataset.root"),
-        model=Chosen(layers.get("model.name"), built.pop("model")),
-        dataset=Chosen(layers.get("dataset.name"), built.pop("dataset")),
+        model=Chosen(layers.get("model.name"), sections.pop("model")),
+        dataset=Chosen(layers.get("dataset.name"), sections.pop("dataset")),
         loss=Chosen(layers.get("loss.name"), loss_config),
         cache=layers.get("cache") or "",
-        preprocess=Chosen(layers.get("preprocess.name"), built.pop("preprocess")),
-        **built,
+        preprocess=Chosen(layers.get("preprocess.name"), sections.pop("preprocess")),
+        **sections,
     )
     origins = {key: layers.origin(key) for key in flatten(config.to_dict())}
     return ResolvedConfig(config, origins, model, dataset, loss, loss_terms)
 
 
-def _read_names(key: str, what: str, layers: Layers) -> tuple[str, ...]:
+def _read_names(key: str, description: str, layers: Layers) -> tuple[str, ...]:
     value = layers.get(key)
     names = (value,) if isinstance(value, str) else value
-    named = isinstance(names, list | tuple) and all(isinstance(name, str) for name in names)
-    check_setting(named, key, value, f"the name of {what}, or a list of names")
+    is_valid = isinstance(names, list | tuple) and all(isinstance(name, str) for name in names)
+    check_setting(is_valid, key, value, f"the name of {description}, or a list of names")
     return tuple(names)

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from medvid.settings.layers import Layers
-from medvid.settings.media_files import find_media, is_picture, is_result
+from medvid.settings.media_files import find_media, is_image_file, is_result_folder
 from medvid.settings.origins import COMMAND_LINE
 from medvid.settings.parsing import parse_overrides
 from medvid.system.reuse import reused
@@ -18,23 +18,23 @@ from medvid_core.specs import DatasetSpec, resolve
 
 _CREDENTIALS = re.compile(r"://[^/]*:.*@|https?://[^/]*@|\?", re.IGNORECASE)
 """In a URL: a password, a token in place of the user, or a query, which may be a signature."""
-_DEEPEST = 3
-"""So many folders down, a data set is looked for. An archive often unpacks into two folders of the same name."""
-_MOST_INNER = 20
-"""So many folders of one level are looked into. If there are more, they hold cases, and the search ends."""
-_MOST_FIGURES = 5
-"""So many pictures beside a data set are taken for its previews and figures."""
+_MAX_SEARCH_DEPTH = 3
+"""How many folder levels are searched for a data set. An archive often unpacks into two nested folders of one name."""
+_MAX_FOLDERS_PER_LEVEL = 20
+"""How many folders of one level are searched. A level with more holds cases, so the search ends there."""
+_MAX_FIGURES = 5
+"""Up to this many images beside a data set are assumed to be its previews and figures."""
 
 
-def located(place: str | Path) -> Path | str:
+def located(location: str | Path) -> Path | str:
     """Return a path as a `Path`, and a URL as text.
 
     Raises:
         ConfigError: the URL may hold credentials, which a run would record.
     """
-    text = str(place)
+    text = str(location)
     if "://" not in text:
-        return Path(place)
+        return Path(location)
     if _CREDENTIALS.search(text):
         raise ConfigError("A URL must hold no password, token or query (?). Set credentials in the environment.")
     return text.rstrip("/")
@@ -46,99 +46,105 @@ def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
     Raises:
         ConfigError: the path does not exist, no data set can read it, or several can.
     """
-    if isinstance(root, str) and (remote := datasets_for(registry, root)):
-        return remote[0]
+    if isinstance(root, str) and (remote_specs := datasets_for(registry, root)):
+        return remote_specs[0]
     if isinstance(root, str) or not root.exists():
         names = [spec.name for spec in registry.specs(DatasetSpec) if not spec.can_read]
         remedy = did_you_mean(str(root), names).strip() or "Check the path, or see the names in: medvid-run plugins."
         raise ConfigError(f"There is no folder, file or data set {root}. {remedies.for_path(root, remedy)}")
-    failed: list[Problem] = []
-    able = _able(registry, root, failed)
-    if len(able) == 1:
-        return able[0]
-    if not able:
-        hints = [str(hint) for _, hint in registry.asked(DatasetSpec, "hint", root, failed) if hint]
-        empty = root.is_dir() and not any(root.iterdir())
-        what = f"{root} is empty." if empty else f"No data set knows the layout of {root} (see: medvid-run plugins)."
-        said = [what, *hints] if hints else [f"{what} {suggest_layout(root)}"]
-        raise ConfigError("\n".join([*said, *map(str, failed)]))
-    several = ", ".join(spec.name for spec in able)
-    raise ConfigError(f"--data {root} can be read as {several}. Say which: dataset={able[0].name}.")
+    problems: list[Problem] = []
+    readers = _list_readers(registry, root, problems)
+    if len(readers) == 1:
+        return readers[0]
+    if not readers:
+        hints = [str(hint) for _, hint in registry.asked(DatasetSpec, "hint", root, problems) if hint]
+        if root.is_dir() and not any(root.iterdir()):
+            problem = f"{root} is empty."
+        else:
+            problem = f"No data set knows the layout of {root} (see: medvid-run plugins)."
+        lines = [problem, *hints] if hints else [f"{problem} {suggest_layout(root)}"]
+        raise ConfigError("\n".join([*lines, *map(str, problems)]))
+    reader_names = ", ".join(spec.name for spec in readers)
+    raise ConfigError(f"--data {root} can be read as {reader_names}. Say which: dataset={readers[0].name}.")
 
 
 def datasets_for(registry: Registry, root: Path | str, needs_labels: bool = True) -> list[DatasetSpec]:
     """Return the data sets that can read a folder, file or URL, judging by file names; none if it does not exist.
 
-    A folder that `find_root` refuses has a layout only for those who do not need its labels and patients.
+    A folder that `find_root` rejects matches only if the caller does not need its labels and patients.
     """
     if isinstance(root, str):
         return [spec for spec in registry.specs(DatasetSpec) if spec.urls and spec.can_read]
     try:
-        return _able(registry, find_root(registry, root), []) if root.exists() else []
+        return _list_readers(registry, find_root(registry, root), []) if root.exists() else []
     except ConfigError:
-        return [] if needs_labels else _able(registry, root, [])
+        return [] if needs_labels else _list_readers(registry, root, [])
 
 
-def find_root(registry: Registry, root: Path, named: DatasetSpec | None = None) -> Path:
-    """Return the folder below ``root`` that holds a data set in a particular layout, or else ``root`` itself.
+def find_root(registry: Registry, root: Path, named_spec: DatasetSpec | None = None) -> Path:
+    """Return the folder below ``root`` that holds a data set with a specific layout, or else ``root`` itself.
 
-    A general layout would read such files without their patients and split, so it does so only if it is ``named``.
+    A generic layout would read such files without their patients and splits, so it is used only as ``named_spec``.
 
     Raises:
-        ConfigError: ``root`` is only a part of a published data set, or holds a data set beside other data.
+        ConfigError: ``root`` is a subfolder of a published data set, or holds a data set beside other data.
     """
-    specs = [named] if named else registry.specs(DatasetSpec)
-    particular = [spec for spec in specs if spec.can_read and not (spec.generic or spec.fallback)]
-    if not root.is_dir() or not particular:
+    specs = [named_spec] if named_spec else registry.specs(DatasetSpec)
+    specific_specs = [spec for spec in specs if spec.can_read and not (spec.generic or spec.fallback)]
+    if not root.is_dir() or not specific_specs:
         return root
-    if not named:  # a named layout may predict on a part, so indexing decides
-        refuse_part(registry, root, particular)
-    if any(_can_read(spec, root) for spec in particular) or _find_owner(root.resolve(), particular):
+    if not named_spec:  # with a named layout, predicting on a subfolder is allowed, so indexing decides
+        refuse_part(registry, root, specific_specs)
+    if any(_can_read(spec, root) for spec in specific_specs) or _find_enclosing_dataset(root.resolve(), specific_specs):
         return root
-    below = _find_below(root, [spec for spec in particular if not spec.origin])  # shards may lie among their videos
-    if not below:
+    nested_datasets = _find_nested_datasets(
+        root, [spec for spec in specific_specs if not spec.origin]
+    )  # shards may lie among their videos
+    if not nested_datasets:
         return root
-    folder, spec = next(iter(below.items()))
-    others = find_media(root, apart_from=folder).files
-    if len(below) > 1 or len(others) > _MOST_FIGURES or not all(map(is_picture, others)):
+    folder, spec = next(iter(nested_datasets.items()))
+    other_files = find_media(root, apart_from=folder).files
+    if len(nested_datasets) > 1 or len(other_files) > _MAX_FIGURES or not all(map(is_image_file, other_files)):
         problem = f"holds other data beside a data set ({spec.name}). Move that, or give its folder"
-        raise _make_refusal(registry, root, problem, folder)
+        raise _make_folder_error(registry, root, problem, folder)
     return folder
 
 
 def refuse_part(registry: Registry, root: Path, specs: Sequence[DatasetSpec]) -> None:
-    """Raise a ConfigError, which names the whole, if a folder is only a part of one of these published data sets."""
+    """Raise a `ConfigError` that names the right folder if ``root`` is a subfolder of one of these data sets."""
     folder = root.resolve()
-    whole = None
-    while spec := _find_owner(folder, specs):  # a part may lie in another, as A4C/Videos does
-        whole = spec
+    enclosing_spec = None
+    while spec := _find_enclosing_dataset(folder, specs):  # subfolders may be nested, as in A4C/Videos
+        enclosing_spec = spec
         folder = folder.parent
-    if whole:
-        raise _make_refusal(registry, root, f"is only a part of a data set ({whole.name}). Give its folder", folder)
+    if enclosing_spec:
+        raise _make_folder_error(
+            registry, root, f"is only a part of a data set ({enclosing_spec.name}). Give its folder", folder
+        )
 
 
-def _make_refusal(registry: Registry, root: Path, problem: str, folder: Path) -> ConfigError:
+def _make_folder_error(registry: Registry, root: Path, problem: str, folder: Path) -> ConfigError:
     lines = [f"{root} {problem}: --data {quoted(folder)}"]
-    if able := _able(registry, root, []):
-        lines.append(f"To read {root} without that data set's patients and split, add dataset={able[0].name}.")
+    if readers := _list_readers(registry, root, []):
+        lines.append(f"To read {root} without that data set's patients and split, add dataset={readers[0].name}.")
     return ConfigError("\n".join(lines))
 
 
-def _find_below(root: Path, specs: Sequence[DatasetSpec]) -> dict[Path, DatasetSpec]:
+def _find_nested_datasets(root: Path, specs: Sequence[DatasetSpec]) -> dict[Path, DatasetSpec]:
     """Return the folders that one of these layouts reads, on the first level below ``root`` that has any."""
     level = [root]
-    for _ in range(_DEEPEST):
-        level = [inner for folder in level for inner in sorted(folder.glob("[!._]*/"))]
-        candidates = [folder for folder in level[:_MOST_INNER] if not is_result(folder)]
-        found = {folder: spec for folder in candidates for spec in specs if _can_read(spec, folder)}
-        if found or len(level) > _MOST_INNER:
-            return found
+    for _ in range(_MAX_SEARCH_DEPTH):
+        level = [subfolder for folder in level for subfolder in sorted(folder.glob("[!._]*/"))]
+        candidates = [folder for folder in level[:_MAX_FOLDERS_PER_LEVEL] if not is_result_folder(folder)]
+        datasets = {folder: spec for folder in candidates for spec in specs if _can_read(spec, folder)}
+        if datasets or len(level) > _MAX_FOLDERS_PER_LEVEL:
+            return datasets
         level = candidates
     return {}
 
 
-def _find_owner(folder: Path, specs: Sequence[DatasetSpec]) -> DatasetSpec | None:
-    """Return the published layout of the folder above, if this folder lies at its top and has no table of its own."""
+def _find_enclosing_dataset(folder: Path, specs: Sequence[DatasetSpec]) -> DatasetSpec | None:
+    """Return the data set of the parent folder, if this is one of its top-level folders and has no table of its own."""
     owners = [spec for spec in specs if _is_top_folder(folder, spec) and _can_read(spec, folder.parent)]
     readers = [spec for spec in specs if owners and _can_read(spec, folder)]
     if any(not spec.folders for spec in readers):
@@ -147,7 +153,7 @@ def _find_owner(folder: Path, specs: Sequence[DatasetSpec]) -> DatasetSpec | Non
 
 
 def _is_top_folder(folder: Path, spec: DatasetSpec) -> bool:
-    """Whether a folder fits one of the patterns in `DatasetSpec.folders`."""
+    """Return whether a folder matches one of the patterns in `DatasetSpec.folders`."""
     for pattern in spec.folders:
         name, _, content = pattern.partition("/")
         if folder.match(name) and (not content or any(folder.glob(content))):
@@ -156,53 +162,58 @@ def _is_top_folder(folder: Path, spec: DatasetSpec) -> bool:
 
 
 def _can_read(spec: DatasetSpec, folder: Path) -> bool:
-    with suppress(Exception, SystemExit):  # a neighbour may be locked; `_able` reports a plugin's own faults
+    with suppress(
+        Exception, SystemExit
+    ):  # a neighbouring folder may be locked; `_list_readers` reports a plugin's faults
         return bool(resolve(spec.can_read)(folder))
     return False
 
 
-def _able(registry: Registry, root: Path, failed: list[Problem]) -> list[DatasetSpec]:
-    able = [spec for spec, can_read in registry.asked(DatasetSpec, "can_read", root, failed) if can_read]
-    return [spec for spec in able if not spec.generic] or able
+def _list_readers(registry: Registry, root: Path, problems: list[Problem]) -> list[DatasetSpec]:
+    """List the data sets that can read ``root``. Generic layouts are listed only if no specific one can."""
+    readers = [spec for spec, can_read in registry.asked(DatasetSpec, "can_read", root, problems) if can_read]
+    return [spec for spec in readers if not spec.generic] or readers
 
 
-def choose_dataset(registry: Registry, data: str | None, user: Layers, embedded: str) -> tuple[DatasetSpec, str]:
-    """Return the data set and its root from ``--data NAME|PATH`` and the user's own settings; else the built-in one."""
-    name, root = user.get("dataset.name"), user.get("dataset.root") or ""
+def choose_dataset(registry: Registry, data: str | None, user: Layers, default_name: str) -> tuple[DatasetSpec, str]:
+    """Return the data set and its root, from ``--data NAME|PATH`` and the user's settings, or else the default one."""
+    name = user.get("dataset.name")
+    root = user.get("dataset.root") or ""
     if data is not None:
-        if not data.strip():  # an unset shell variable, most likely: the phantom must not stand in for the user's data
+        if not data.strip():  # probably an unset shell variable: the phantom must not replace the user's data
             raise ConfigError("--data is empty. Name a data set, or a folder or file of your own; or leave it out.")
         if normalise(data) in registry.names("dataset") and not Path(data).exists():
-            named = registry.find("dataset", data).spec
-            if isinstance(named, DatasetSpec) and named.can_read and not root:
+            named_spec = registry.find("dataset", data).spec
+            if isinstance(named_spec, DatasetSpec) and named_spec.can_read and not root:
                 raise ConfigError(
-                    f"--data {data}: there is no such folder or file here. {named.name!r} is also the name of a data "
-                    "set layout: give the folder that holds the data."
+                    f"--data {data}: there is no such folder or file here. {named_spec.name!r} is also the name of a "
+                    "data set layout: give the folder that holds the data."
                 )
-            name, root = data, ""
+            name = data
+            root = ""
         else:
             root = data
             if user.origin("dataset.name") != COMMAND_LINE:
-                name = None  # a stored configuration names the data it was made with, not the data asked for now
-    place = located(root)
-    if root and isinstance(place, Path):
+                name = None  # a stored configuration names the data it was made with, not the new data
+    location = located(root)
+    if root and isinstance(location, Path):
         layout = registry.get(DatasetSpec, str(name)) if name else None
-        place = reused(("root", place, layout), partial(find_root, registry, place, layout))
+        location = reused(("root", location, layout), partial(find_root, registry, location, layout))
     if root:
-        root = str(place.resolve()) if isinstance(place, Path) else place
+        root = str(location.resolve()) if isinstance(location, Path) else location
     if name is None and root:
-        return reused(("layout", place), partial(detect_dataset, registry, place)), root
-    spec = registry.get(DatasetSpec, str(name or embedded))
-    if isinstance(place, str) and not spec.urls:
+        return reused(("layout", location), partial(detect_dataset, registry, location)), root
+    spec = registry.get(DatasetSpec, str(name or default_name))
+    if isinstance(location, str) and not spec.urls:
         raise ConfigError(f"dataset={spec.name} reads no URL. Leave it out, or copy the data to a folder.")
     return spec, root
 
 
 def check_words(settings: Sequence[str]) -> None:
-    """Refuse settings that do not say how data are read.
+    """Check that the overrides hold only ``dataset`` settings.
 
     Raises:
-        ConfigError: naming the first.
+        ConfigError: there is another one. The message names the first.
     """
     for key in parse_overrides(settings):
         if not key.startswith("dataset."):
@@ -214,11 +225,11 @@ def check_words(settings: Sequence[str]) -> None:
 
 def parse_loose_settings(settings: Sequence[str]) -> dict[str, object] | None:
     """Return the options of `DatasetSpec.loose` that the settings give; None if a setting needs a data set."""
-    given = dict(parse_overrides(settings))
-    stills = given.pop("dataset.stills", None)
+    overrides = dict(parse_overrides(settings))
+    stills = overrides.pop("dataset.stills", None)
     if not isinstance(stills, bool | None) and stills != "by-name":
         raise ConfigError(f"dataset.stills={stills} must be true, false or by-name.")
-    if given:
+    if overrides:
         return None
     return {} if stills is None else {"stills": stills}
 

@@ -12,18 +12,21 @@ from medvid_core.errors import MedvidError
 from medvid_core.specs import Settings, resolve
 
 
-def default_settings(chosen: Settings) -> dict[str, Any]:
-    """Return the plain default of every setting by dotted key, also for the model, data set and so on in ``chosen``."""
+def default_settings(component_names: Settings) -> dict[str, Any]:
+    """Return the default of every setting by dotted key, including those of the model, data set and loss named."""
     classes = dict(SECTIONS)
     for section in CHOSEN:
-        if name := chosen.get(f"{section}.name"):
+        if name := component_names.get(f"{section}.name"):
             with suppress(MedvidError, ImportError):  # the tables of a run can be read without its plugins
                 spec: Any = plugins.registry().find(section.replace("preprocess", "preprocessor"), name).spec
                 classes[section] = resolve(spec.config)
-    return flatten(with_lists({**TOP_LEVEL, **{name: read_defaults(config) for name, config in classes.items()}}))
+    section_defaults = {name: read_defaults(config_class) for name, config_class in classes.items()}
+    return flatten(with_lists({**TOP_LEVEL, **section_defaults}))
 
 
-def read_defaults(config: type) -> dict[str, Any]:
+def read_defaults(config_class: type) -> dict[str, Any]:
     """Return the default of each setting of a section's class."""
-    fields = dataclasses.fields(config)
-    return {each.name: each.default_factory() if callable(each.default_factory) else each.default for each in fields}
+    fields = dataclasses.fields(config_class)
+    return {
+        field.name: field.default_factory() if callable(field.default_factory) else field.default for field in fields
+    }

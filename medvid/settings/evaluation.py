@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from medvid_core.config.settings import check_setting, require_choice
 
 VALIDATION_KEYS = ("evaluate.at", "evaluate.prompt", "clip.overlap")
-"""The settings of scoring that also act on validation."""
+"""The evaluation settings that also affect validation during training."""
 
 SCORING_KEYS = (
     "metrics",
@@ -31,12 +31,12 @@ class EvaluateConfig:
             ``a+b:c`` merges, ``a:-`` drops, ``~a`` marks a different definition, ``data/a@mm`` gives a unit.
         prevalence: a prevalence, between 0 and 1, for which ``evaluate`` also gives each finding's predictive values.
         consecutive: whether the cases are a consecutive sample of patients, as needed for decision curves.
-        model_labelled: whether masks that a model made are scored like drawn ones. They are always scored if the
-            data have no drawn mask.
-        frames_alone: after training, at most this many test cases are also scored with each frame shown alone. The
-            report then says whether the model relies on other frames. 0 switches that off.
-        changed_cases: after training, at most this many test cases are also scored under changes that imitate other
-            scanners. The report then shows where the model breaks. 0 switches that off.
+        model_labelled: whether masks that a model made are scored like manual ones. They are always scored if the
+            data have no manual mask.
+        frames_alone: after training, at most this many test cases are also scored with each frame as a clip of its own.
+            The report then shows whether the model relies on other frames. 0 switches that off.
+        changed_cases: after training, at most this many test cases are also scored under perturbations that imitate
+            other scanners. The report then shows where the model fails. 0 switches that off.
     """
 
     at: str = "source"
@@ -57,18 +57,20 @@ class EvaluateConfig:
         require_choice("evaluate.prompt", self.prompt, ("none", "point", "box", "mask"))
         check_setting(self.batch_size >= 1, "evaluate.batch_size", self.batch_size, "at least 1")
         check_setting(self.overlays >= 0, "evaluate.overlays", self.overlays, "0 or more")
-        if (share := self.prevalence) is not None:
-            check_setting(0 < share < 1, "evaluate.prevalence", share, "between 0 and 1, such as 0.05 for 5 %")
+        if self.prevalence is not None:
+            is_fraction = 0 < self.prevalence < 1
+            check_setting(is_fraction, "evaluate.prevalence", self.prevalence, "between 0 and 1, such as 0.05 for 5 %")
 
 
 @dataclass
 class StudyConfig:
-    """One answer per study, for classes, grades, labels and numbers.
+    """One prediction per study, for classes, grades, labels and numbers.
 
     Attributes:
         pool: how the videos of a study are combined: ``mean``, ``median``, ``top``, ``views``, ``attention``, or
             ``none``. ``auto``: ``mean`` if studies (``study_id``) have several videos and one ground truth each.
-        views: only videos of these views are used, also in training; a study without any gets no answer. Empty: all.
+        views: only videos of these views are used, also in training; a study without any gets no prediction. Empty:
+            all views.
         top: number of videos that ``top`` takes.
         features: the layer whose input is read by ``pool=attention``; empty: the first and the last linear layer.
     """
@@ -82,5 +84,5 @@ class StudyConfig:
         check_setting(self.top >= 1, "study.top", self.top, "at least 1")
 
     def takes(self, view: str) -> bool:
-        """Whether videos of this view are used; case does not matter."""
+        """Return whether videos of this view are used. The comparison ignores case."""
         return not self.views or view.casefold() in {name.casefold() for name in self.views}

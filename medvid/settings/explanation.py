@@ -1,4 +1,4 @@
-"""What ``--print-config`` shows: first what was chosen, then the defaults that can apply. ``--config`` reads it."""
+"""The output of ``--print-config``: the chosen settings, then the applicable defaults. ``--config`` can read it."""
 
 from medvid.settings.method import describe_method, summarise_method
 from medvid.settings.origins import COMMAND_LINE, DEFAULT
@@ -10,66 +10,67 @@ from medvid_core.errors import quoted
 from medvid_core.tasks import task_named
 
 _ALWAYS_FIRST = ("model.name", "dataset.name", "dataset.root", "preset")
-_OF_MASKS = (
+_SEGMENTATION_KEYS = (
     *("clip.patch", "train.unlabelled", "train.unlabelled_data", "train.partial_classes"),
     *("train.lesions", "train.lesion_threshold", "train.lesion_level"),
 )
-_OF_OTHER_TASKS = (
+_NON_SEGMENTATION_KEYS = (
     *("clip.windows", "clip.rate", "clip.rare_share", "train.max_windows", "train.calibrate", "train.shrink"),
     *("train.refit_probe", "train.motion_share", "train.false_alarms_per_hour"),
     *("evaluate.prevalence", "evaluate.consecutive", "study.pool"),
 )
 
 
-def explain_settings(composed: ResolvedConfig) -> str:
-    """Return a line for each setting, with its origin. Defaults that cannot apply are left out without --verbose."""
-    origins = composed.origins
-    values = composed.settings
+def explain_settings(resolved: ResolvedConfig) -> str:
+    """Return a line for each setting, with its origin. Without ``--verbose``, inapplicable defaults are omitted."""
+    origins = resolved.origins
+    values = resolved.settings
     lines = {key: f"{f'{key}={format_value(value)}':<40}  # {origins[key]}" for key, value in values.items()}
-    first = dict.fromkeys([*_ALWAYS_FIRST, *(key for key in lines if origins[key] == COMMAND_LINE)])
-    chosen = [key for key in lines if key not in first and origins[key] != DEFAULT]
-    defaults = [key for key in lines if key not in first and origins[key] == DEFAULT]
+    user_keys = dict.fromkeys([*_ALWAYS_FIRST, *(key for key in lines if origins[key] == COMMAND_LINE)])
+    automatic_keys = [key for key in lines if key not in user_keys and origins[key] != DEFAULT]
+    default_keys = [key for key in lines if key not in user_keys and origins[key] == DEFAULT]
     with open_console("train") as printer:
-        left_out = set() if printer.verbose else _find_inapplicable(composed).intersection(defaults)
+        hidden_keys = set() if printer.verbose else _find_inapplicable(resolved).intersection(default_keys)
     blocks = {
-        "what you have chosen": [lines[key] for key in first],
-        "the plan": _explain_plan(composed),
-        "the published method": _explain_method(composed),
-        "what was chosen for you": [lines[key] for key in chosen],
-        "defaults": [lines[key] for key in defaults if key not in left_out],
+        "what you have chosen": [lines[key] for key in user_keys],
+        "the plan": _explain_plan(resolved),
+        "the published method": _explain_method(resolved),
+        "what was chosen for you": [lines[key] for key in automatic_keys],
+        "defaults": [lines[key] for key in default_keys if key not in hidden_keys],
     }
     texts = ["\n".join([f"## {title}", *block]) for title, block in blocks.items() if block]
-    if left_out:
-        texts.append(f"## {len(left_out)} more settings cannot apply to this run; --verbose shows them")
+    if hidden_keys:
+        texts.append(f"## {len(hidden_keys)} more settings cannot apply to this run; --verbose shows them")
     return "\n#\n".join(texts)
 
 
-def _explain_plan(composed: ResolvedConfig) -> list[str]:
-    if composed.plan is None:
+def _explain_plan(resolved: ResolvedConfig) -> list[str]:
+    if resolved.plan is None:
         return []
-    lines = [f"# {choice.topic}: {choice.reason}" for choice in composed.plan.choices]
-    if weights := composed.plan.weights:
+    lines = [f"# {choice.topic}: {choice.reason}" for choice in resolved.plan.choices]
+    if weights := resolved.plan.weights:
         lines.append(f"# weights: with --config, add --weights {quoted(weights)}")
     return lines
 
 
-def _explain_method(composed: ResolvedConfig) -> list[str]:
-    if (method := describe_method(composed)) is None:
+def _explain_method(resolved: ResolvedConfig) -> list[str]:
+    method = describe_method(resolved)
+    if method is None:
         return []
-    return [f"# {summarise_method(method)}", *(f"# - {each}" for each in method["differences"])]
+    return [f"# {summarise_method(method)}", *(f"# - {difference}" for difference in method["differences"])]
 
 
-def _find_inapplicable(composed: ResolvedConfig) -> set[str]:
+def _find_inapplicable(resolved: ResolvedConfig) -> set[str]:
     """Return the keys that have no effect with this model and the other settings, whatever the data hold."""
-    config = composed.config
+    config = resolved.config
     clip = config.clip
     augment = config.augment
     optimizer = config.optimizer.name
     schedule = config.schedule.name
-    is_mask_task = [task_named(name).belongs_to == "pixel" for name in composed.model.tasks]
+    is_mask_task = [task_named(name).belongs_to == "pixel" for name in resolved.model.tasks]
     applies = {
-        **dict.fromkeys(_OF_MASKS, any(is_mask_task)),
-        **dict.fromkeys(_OF_OTHER_TASKS, not all(is_mask_task)),
+        **dict.fromkeys(_SEGMENTATION_KEYS, any(is_mask_task)),
+        **dict.fromkeys(_NON_SEGMENTATION_KEYS, not all(is_mask_task)),
         "clip.per_case": clip.sampling in ("random", "equispaced"),
         "clip.per_still": clip.sampling == "random",
         "clip.overlap": clip.blend == "mean" and clip.frames > 1,
@@ -90,13 +91,13 @@ def _find_inapplicable(composed: ResolvedConfig) -> set[str]:
         "schedule.every": schedule == "step",
         "train.minutes": config.preset == AUTO_PRESET,
         "train.measure": config.preset == AUTO_PRESET,
-        "train.trainable": bool(composed.model.trainable),
-        "train.method": bool(composed.model.methods),
-        "train.short_run": composed.method is not None,
+        "train.trainable": bool(resolved.model.trainable),
+        "train.method": bool(resolved.model.methods),
+        "train.short_run": resolved.method is not None,
         "train.temporal_clips": bool(getattr(config.model.config, "temporal_stage", False)),
         "train.video_shares": config.train.shrink,
         "evaluate.map": False,  # only the command evaluate takes it
-        "evaluate.prompt": bool(composed.model.prompts),
+        "evaluate.prompt": bool(resolved.model.prompts),
         "study.top": config.study.pool == "top",
         "study.features": config.study.pool == "attention",
     }

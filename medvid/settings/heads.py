@@ -1,4 +1,4 @@
-"""Leave out a head of the network that the chosen loss does not train; see `Head`. Imports no torch."""
+"""Disable an optional head of the network if the chosen loss does not train it; see `Head`. Imports no torch."""
 
 from collections.abc import Sequence
 
@@ -11,22 +11,22 @@ from medvid.system.packages import PACKAGES
 from medvid_core.plugins import Registry, normalise
 from medvid_core.specs import Head, Settings
 
-_GIVERS_WITH_A_LOSS = (Giver.RECIPE, Giver.PRESET, Giver.MODEL_ON_DATASET, Giver.METHOD, Giver.PLAN)
-"""These ask for a head together with the loss that trains it. Others want it for itself, as trained weights do."""
+_ORIGINS_WITH_A_LOSS = (Giver.RECIPE, Giver.PRESET, Giver.MODEL_ON_DATASET, Giver.METHOD, Giver.PLAN)
+"""These origins enable a head together with its loss. Others, such as trained weights, need the head regardless."""
 
 
-def leave_out_untrained_heads(registry: Registry, layers: Layers, composed: ResolvedConfig) -> bool:
-    """Switch off, in the layers of these settings, the heads that are there only for another loss.
+def disable_untrained_heads(registry: Registry, layers: Layers, resolved: ResolvedConfig) -> bool:
+    """Add settings to ``layers`` that disable each head that was enabled only for another loss.
 
     Returns:
-        Whether there was any.
+        Whether any head was disabled.
     """
-    values = composed.settings
-    terms = select_active_terms(composed.loss_terms)
+    values = resolved.settings
+    terms = select_active_terms(resolved.loss_terms)
     has_changed = False
-    for head in composed.model.heads:
+    for head in resolved.model.heads:
         keys = [key for key, value in head.without.items() if format_value(values[key]) != format_value(value)]
-        is_optional = keys and all(layers.origin(key).giver in _GIVERS_WITH_A_LOSS for key in keys)
+        is_optional = keys and all(layers.origin(key).giver in _ORIGINS_WITH_A_LOSS for key in keys)
         if is_optional and not _may_be_trained(registry, head, terms):
             layers.add({key: head.without[key] for key in keys}, Origin(Giver.UNTRAINED_HEAD, (head.name,)))
             has_changed = True
@@ -34,30 +34,36 @@ def leave_out_untrained_heads(registry: Registry, layers: Layers, composed: Reso
 
 
 def is_trained_as_declared(registry: Registry, head: Head, terms: Sequence[LossTerm]) -> bool:
-    """Whether a term of a loss is one of those that a head is ``trained_by``."""
-    return any(_has_settings(term, settings) for term in terms for settings in _list_ways(registry, head, term))
+    """Return whether a term of the loss matches one of the head's ``trained_by`` settings."""
+    return any(
+        _has_settings(term, settings) for term in terms for settings in _list_training_settings(registry, head, term)
+    )
 
 
 def _may_be_trained(registry: Registry, head: Head, terms: Sequence[LossTerm]) -> bool:
-    """Whether a term is declared to read the head, or is somebody else's code, of which only a trial can tell."""
-    undeclared = [term for term in terms if term.spec.may_read_heads and not _list_ways(registry, head, term)]
-    distributions = {normalise(registry.find("loss", term.name).distribution) for term in undeclared}
+    """Return whether a term is declared to train the head, or is third-party code, which only a test run can check."""
+    undeclared_terms = [
+        term for term in terms if term.spec.may_read_heads and not _list_training_settings(registry, head, term)
+    ]
+    distributions = {normalise(registry.find("loss", term.name).distribution) for term in undeclared_terms}
     return not distributions.issubset(PACKAGES) or is_trained_as_declared(registry, head, terms)
 
 
-def _list_ways(registry: Registry, head: Head, term: LossTerm) -> list[Settings]:
+def _list_training_settings(registry: Registry, head: Head, term: LossTerm) -> list[Settings]:
     """Return the settings under which the loss of this term would train a head."""
     names = registry.find("loss", term.name).names
     return [settings for settings in head.trained_by if normalise(settings["loss"]) in names]
 
 
 def _has_settings(term: LossTerm, settings: Settings) -> bool:
-    wanted = {key.removeprefix("loss."): value for key, value in settings.items() if key.startswith("loss.")}
-    return all(format_value(getattr(term.config, name)) == format_value(value) for name, value in wanted.items())
+    required_values = {key.removeprefix("loss."): value for key, value in settings.items() if key.startswith("loss.")}
+    return all(
+        format_value(getattr(term.config, name)) == format_value(value) for name, value in required_values.items()
+    )
 
 
-def list_left_out_heads(composed: ResolvedConfig) -> list[str]:
-    """Return a note for each head that `leave_out_untrained_heads` has switched off."""
-    names = [origin.names[0] for origin in composed.origins.values() if origin.giver is Giver.UNTRAINED_HEAD]
-    loss = composed.config.loss.name
+def list_left_out_heads(resolved: ResolvedConfig) -> list[str]:
+    """Return a note for each head that `disable_untrained_heads` has switched off."""
+    names = [origin.names[0] for origin in resolved.origins.values() if origin.giver is Giver.UNTRAINED_HEAD]
+    loss = resolved.config.loss.name
     return [f"the {name} is left out, because the loss {loss} does not train it" for name in dict.fromkeys(names)]

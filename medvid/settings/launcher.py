@@ -1,4 +1,4 @@
-"""The settings of ``accelerate launch``, as settings of medvid. Imports no torch unless that launcher is at work."""
+"""Translate the options of ``accelerate launch`` to medvid's settings. Imports torch only under that launcher."""
 
 import functools
 import os
@@ -22,89 +22,96 @@ _OPTIONS = {
     "train.compile": "dynamo_backend",
     "optimizer.clip_norm": "gradient_clipping",
 }
-_SHARDING = ("FSDP", "DEEPSPEED", "MEGATRON_LM", "PARALLELISM_CONFIG")
-_COMPILING = ("MODE", "USE_FULLGRAPH", "USE_DYNAMIC", "USE_REGIONAL_COMPILATION")
+_SHARDING_BACKENDS = ("FSDP", "DEEPSPEED", "MEGATRON_LM", "PARALLELISM_CONFIG")
+_COMPILE_OPTIONS = ("MODE", "USE_FULLGRAPH", "USE_DYNAMIC", "USE_REGIONAL_COMPILATION")
 _UNSET = ("", "no", "none", "false", "0", "default")
 _LAUNCHERS = re.compile(r"(torchrun|torch\.distributed\.\w+|accelerate[\w.-]*)(\.exe)?$")
 _PROGRAM = re.compile(r"accelerate([-_]launch|\.commands\.launch|\.commands\.accelerate_cli)?(\.exe|-script\.py)?")
 
 
 def refuse_sharding() -> None:
-    """Refuse to run a command under Accelerate's own sharding.
+    """Reject Accelerate's own sharding (FSDP, DeepSpeed and others), which medvid can neither evaluate nor save.
 
     Raises:
-        ConfigError: the launcher asks for it.
+        ConfigError: the launcher is configured to use it.
     """
-    for name in _SHARDING:
-        if _variable(f"USE_{name}"):
+    for name in _SHARDING_BACKENDS:
+        if _read_variable(f"USE_{name}"):
             raise ConfigError(
                 f"{LAUNCHER} is set to use {name}, which medvid can neither evaluate nor save. Start it with "
                 "--multi_gpu instead, and shard the network with train.shard=true."
             )
 
 
-def launcher_settings() -> dict[str, Any]:
+def read_launcher_settings() -> dict[str, Any]:
     """Return the settings that the launcher's options, its file or its environment variables stand for.
 
     Raises:
-        ConfigError: it asks for something that medvid cannot train with.
+        ConfigError: the launcher requests something that medvid cannot train with.
     """
     refuse_sharding()
-    typed = _typed() if "ACCELERATE_DYNAMO_BACKEND" in os.environ else {}  # the launcher always sets this
-    given = {key: _variable(option.upper()) or typed.get(option) for key, option in _OPTIONS.items()}
-    readers: dict[str, Callable[[str], Any]] = {
-        "train.precision": _precision,
+    command_options = (
+        _read_launcher_options() if "ACCELERATE_DYNAMO_BACKEND" in os.environ else {}
+    )  # the launcher always sets this
+    texts = {key: _read_variable(option.upper()) or command_options.get(option) for key, option in _OPTIONS.items()}
+    parsers: dict[str, Callable[[str], Any]] = {
+        "train.precision": _parse_precision,
         "train.accumulate": int,
-        "train.compile": _compiles,
+        "train.compile": _parse_dynamo_backend,
         "optimizer.clip_norm": float,
     }
-    found: dict[str, object] = {}
-    for key, text in given.items():
+    settings: dict[str, object] = {}
+    for key, text in texts.items():
+        if not text:
+            continue
         try:
-            found |= {key: readers[key](text)} if text else {}
+            settings[key] = parsers[key](text)
         except ValueError as error:
             raise ConfigError(f"{text!r} is no number. Give {LAUNCHER} a number for --{_OPTIONS[key]}.") from error
-    return found
+    return settings
 
 
 def check_launcher(settings: Settings, origin: Callable[[str], Origin]) -> None:
-    """Refuse to train with settings that contradict the launcher's; ``origin`` says where one came from.
+    """Check that the settings agree with the launcher's. ``origin`` returns the origin of a key, for the message.
 
     Raises:
-        ConfigError: naming both.
+        ConfigError: a setting contradicts the launcher. The message names both values.
     """
-    for key, theirs in launcher_settings().items():
-        if (ours := settings.get(key, theirs)) != theirs:
+    for key, launcher_value in read_launcher_settings().items():
+        value = settings.get(key, launcher_value)
+        if value != launcher_value:
             raise ConfigError(
-                f"{LAUNCHER} is set to {_as_option(key, theirs)}, which contradicts {key}={str(ours).lower()} "
-                f"({origin(key)}). Give the launcher {_as_option(key, ours)} or, for a new run, set "
-                f"{key}={str(theirs).lower()}."
+                f"{LAUNCHER} is set to {_format_option(key, launcher_value)}, which contradicts "
+                f"{key}={str(value).lower()} ({origin(key)}). Give the launcher {_format_option(key, value)} or, for a "
+                f"new run, set {key}={str(launcher_value).lower()}."
             )
 
 
-def _as_option(key: str, value: Any) -> str:
-    return f"--{_OPTIONS[key]} {('inductor' if value else 'no') if key == 'train.compile' else value}"
+def _format_option(key: str, value: Any) -> str:
+    if key == "train.compile":
+        value = "inductor" if value else "no"
+    return f"--{_OPTIONS[key]} {value}"
 
 
-def _variable(name: str) -> str:
-    """Return one of Accelerate's variables; empty for what the launcher also writes when nothing was chosen."""
+def _read_variable(name: str) -> str:
+    """Return one of Accelerate's environment variables, or "" for the values that it writes when nothing was chosen."""
     value = os.environ.get(f"ACCELERATE_{name}", "").strip().lower()
     return "" if value in _UNSET else value
 
 
-def _precision(name: str) -> str:
+def _parse_precision(name: str) -> str:
     if name not in ("no", "bf16", "fp16"):
         raise ConfigError(f"medvid cannot train in {name}. Give {LAUNCHER} --mixed_precision bf16, fp16 or no.")
     return name
 
 
-def _compiles(backend: str) -> bool:
+def _parse_dynamo_backend(backend: str) -> bool:
     if backend == "no":
         return False
-    others = [f"--dynamo_{name.lower()}" for name in _COMPILING if _variable(f"DYNAMO_{name}")]
-    if backend != "inductor" or others:
+    extra_options = [f"--dynamo_{name.lower()}" for name in _COMPILE_OPTIONS if _read_variable(f"DYNAMO_{name}")]
+    if backend != "inductor" or extra_options:
         raise ConfigError(
-            f"medvid does not compile with {', '.join(others) if backend == 'inductor' else backend}. "
+            f"medvid does not compile with {', '.join(extra_options) if backend == 'inductor' else backend}. "
             f"Give {LAUNCHER} --dynamo_backend inductor alone, or no."
         )
     return True
@@ -121,14 +128,14 @@ def find_program(arguments: Sequence[str]) -> str:
 def _find_launcher(arguments: list[str]) -> list[str]:
     if not {"TORCHELASTIC_RUN_ID", "ACCELERATE_DYNAMO_BACKEND"} & os.environ.keys():
         return ["medvid-run"]
-    for typed in _read_parent_commands():
-        if typed[-len(arguments) :] == arguments and any(map(_LAUNCHERS.search, typed[:3])):
-            name = os.path.basename(typed[1])
+    for command in _read_parent_commands():
+        if command[-len(arguments) :] == arguments and any(map(_LAUNCHERS.search, command[:3])):
+            name = os.path.basename(command[1])
             if _LAUNCHERS.search(name) and shutil.which(name):  # the system has put the interpreter before it
-                return [name, *typed[2 : -len(arguments)]]
-            return typed[: -len(arguments)]
-    count = os.environ.get("LOCAL_WORLD_SIZE", "1")  # a container hides the launcher
-    return ["medvid-run"] if count == "1" else ["torchrun", "--nproc_per_node", count, "-m", "medvid"]
+                return [name, *command[2 : -len(arguments)]]
+            return command[: -len(arguments)]
+    num_processes = os.environ.get("LOCAL_WORLD_SIZE", "1")  # a container hides the launcher
+    return ["medvid-run"] if num_processes == "1" else ["torchrun", "--nproc_per_node", num_processes, "-m", "medvid"]
 
 
 def _read_parent_commands() -> Iterator[list[str]]:
@@ -137,24 +144,27 @@ def _read_parent_commands() -> Iterator[list[str]]:
 
 
 @functools.cache
-def _typed() -> Mapping[str, str]:
+def _read_launcher_options() -> Mapping[str, str]:
     """Return the options on the launcher's command line.
 
-    It passes accumulation and clipping on to DeepSpeed only, and its variables do not tell a ``no`` from a default.
+    It passes accumulation and clipping only to DeepSpeed, and its variables do not distinguish ``no`` from a default.
     """
-    return next((options for options in map(options_in, _read_parent_commands()) if options is not None), {})
+    return next(
+        (options for options in map(parse_launcher_options, _read_parent_commands()) if options is not None), {}
+    )
 
 
-def options_in(command: Sequence[str]) -> dict[str, str] | None:
-    """Return the options of a command line that stand for settings; None if it is not that of the launcher."""
-    names = [re.split(r"[/\\]", word)[-1] for word in command]
-    for place, name in enumerate(names):
+def parse_launcher_options(command: Sequence[str]) -> dict[str, str] | None:
+    """Return the options on a command line that correspond to settings, or None if it is not ``accelerate launch``."""
+    names = [re.split(r"[/\\]", argument)[-1] for argument in command]
+    for index, name in enumerate(names):
         if not _PROGRAM.fullmatch(name):
             continue
-        if "launch" in name or names[place + 1 : place + 2] == ["launch"]:
+        if "launch" in name or names[index + 1 : index + 2] == ["launch"]:
             from accelerate.commands.launch import launch_command_parser
 
-            words = list(command[place + (1 if "launch" in name else 2) :])
-            parsed = vars(launch_command_parser().parse_known_args(words)[0])
+            first_argument = index + (1 if "launch" in name else 2)
+            namespace, _ = launch_command_parser().parse_known_args(list(command[first_argument:]))
+            parsed = vars(namespace)
             return {option: str(parsed[option]).lower() for option in _OPTIONS.values() if parsed[option] is not None}
     return None

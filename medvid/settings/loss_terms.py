@@ -1,4 +1,4 @@
-"""A loss as a weighted list of terms: how it is spelled, and which term has which settings and outputs.
+"""A loss as a weighted sum of terms: its syntax, and the settings and outputs of each term.
 
 ``loss=[dice,0.5*focal]`` is stored as the name ``dice + 0.5*focal``. So whatever compares the names of two losses also
 compares their terms and weights. The settings of a term are stored under its label, as in ``loss.focal.gamma``.
@@ -25,19 +25,19 @@ _PLUS = " + "
 _HOW_TO_WRITE = "Write \"loss=[dice,0.5*focal]\", or in Python ['dice', ('focal', 0.5)]."
 
 _RESERVED_LABELS = ("name", "loss", "kind", "step", "epoch", "lr", "seconds")
-"""They have another meaning among the settings of a loss, or in the log."""
+"""Labels that a term cannot have, because they have another meaning in the loss settings or in the log."""
 
 
 @dataclass(frozen=True)
 class LossTerm:
-    """One term of a loss. A loss that is no sum is its only term.
+    """One term of a loss. A loss that is not a sum has a single term.
 
     Attributes:
-        name: by which the registry finds it.
+        name: its name in the registry.
         weight: its factor in the sum.
         label: its name in the settings and in the log. A second term of one kind is numbered, as in ``focal-2``.
         spec: the registered loss.
-        section: what the keys of its settings begin with: ``loss.LABEL`` in a sum, else ``loss``.
+        section: the prefix of its settings' keys: ``loss.LABEL`` in a sum, and otherwise ``loss``.
         config: its typed settings, once they are known.
     """
 
@@ -54,7 +54,7 @@ class LossTerm:
         return [field.name for field in dataclasses.fields(resolve(self.spec.config))]
 
     def is_same_as(self, other: LossTerm) -> bool:
-        """Whether a term of another loss is this one, whatever its weight and its settings."""
+        """Return whether a term of another loss is the same as this one, regardless of weight and settings."""
         return self.label == other.label and self.name == other.name
 
     def select_outputs(self, outputs: Sequence[OutputSpec]) -> tuple[OutputSpec, ...]:
@@ -97,20 +97,23 @@ def parse_loss(loss: Any) -> list[tuple[str, float]]:
         for term in text.split(_PLUS):
             factor, has_factor, name = term.rpartition("*")
             name = name.strip()
-            terms.append((name, _read_weight(weight, name) * (_read_weight(factor, name) if has_factor else 1)))
+            term_weight = _read_weight(weight, name)
+            if has_factor:
+                term_weight *= _read_weight(factor, name)
+            terms.append((name, term_weight))
     if not terms:
         raise ConfigError(f"The loss has no term. {_HOW_TO_WRITE}")
     return terms
 
 
-def _read_weight(given: Any, name: str) -> float:
+def _read_weight(value: Any, name: str) -> float:
     try:
-        weight = float(given)
+        weight = float(value)
     except ValueError:
         weight = math.nan
     if not 0 <= weight < math.inf:
         raise ConfigError(
-            f"The weight {given!r} of the loss term {name!r} is not a number of at least 0. {_HOW_TO_WRITE}"
+            f"The weight {value!r} of the loss term {name!r} is not a number of at least 0. {_HOW_TO_WRITE}"
         )
     return weight
 
@@ -133,32 +136,33 @@ def find_terms(registry: Registry, loss: Any) -> tuple[LossTerm, ...]:
     """
     weighted_names = parse_loss(loss)
     is_single = [weight for _, weight in weighted_names] == [1]
-    taken = set(_RESERVED_LABELS)
+    used_labels = set(_RESERVED_LABELS)
     terms = []
     for name, weight in weighted_names:
-        if not {*name}.isdisjoint("+,") and normalise(name) not in registry.names("loss"):
+        looks_like_sum = "+" in name or "," in name
+        if looks_like_sum and normalise(name) not in registry.names("loss"):
             raise ConfigError(f"No loss is called {name!r}. A sum of losses is a list. {_HOW_TO_WRITE}")
         spec = registry.get(LossSpec, name)
-        plain = normalise(spec.name).replace(".", "-")
-        numbered = (f"{plain}-{number}" for number in itertools.count(2))
-        label = next(label for label in itertools.chain([plain], numbered) if label not in taken)
-        taken.add(label)
+        base_label = normalise(spec.name).replace(".", "-")
+        numbered_labels = (f"{base_label}-{number}" for number in itertools.count(2))
+        label = next(label for label in itertools.chain([base_label], numbered_labels) if label not in used_labels)
+        used_labels.add(label)
         section = "loss" if is_single else f"loss.{label}"
         terms.append(LossTerm(registry.name_of("loss", spec), weight, label, spec, section))
     return tuple(terms)
 
 
 def is_sum(terms: Sequence[LossTerm]) -> bool:
-    """Whether a loss has several terms, or a weight."""
+    """Return whether a loss has several terms, or a weight other than 1."""
     return terms[0].section != "loss"
 
 
 def select_active_terms(terms: Sequence[LossTerm]) -> list[LossTerm]:
-    """Return the terms that are computed. One of weight 0 is not, so it trains nothing and needs nothing."""
+    """Return the terms that are computed: those whose weight is not 0."""
     return [term for term in terms if term.weight]
 
 
-def name_loss(terms: Sequence[LossTerm]) -> str:
+def format_loss_name(terms: Sequence[LossTerm]) -> str:
     """Return the value of ``loss.name`` for these terms."""
     return format_loss([(term.name, term.weight) for term in terms])
 
@@ -169,7 +173,7 @@ def combine_terms(terms: Sequence[LossTerm]) -> tuple[LossSpec, Any]:
         return terms[0].spec, terms[0].config
     active_specs = [term.spec for term in select_active_terms(terms)]
     spec = LossSpec(
-        name=name_loss(terms),
+        name=format_loss_name(terms),
         tasks=tuple(dict.fromkeys(task for term in terms for task in term.spec.tasks)),
         build="medvid.own.loss_sum:build_loss_sum",
         streams=tuple(dict.fromkeys(stream for spec in active_specs for stream in spec.streams)),
@@ -180,11 +184,11 @@ def combine_terms(terms: Sequence[LossTerm]) -> tuple[LossSpec, Any]:
     return spec, LossSumConfig(tuple(terms))
 
 
-def find_owners(key: str, terms: Sequence[LossTerm]) -> list[tuple[LossTerm, str]]:
+def find_terms_with_setting(key: str, terms: Sequence[LossTerm]) -> list[tuple[LossTerm, str]]:
     """Return the terms to which ``loss.LABEL.SETTING`` or ``loss.SETTING`` may refer, each with that setting."""
     label, _, setting = key.removeprefix("loss.").rpartition(".")
-    named = [term for term in terms if not label or term.label == normalise(label)]
-    return [(term, setting) for term in named if setting in term.settings]
+    matching_terms = [term for term in terms if not label or term.label == normalise(label)]
+    return [(term, setting) for term in matching_terms if setting in term.settings]
 
 
 def qualify_key(key: str, terms: Sequence[LossTerm]) -> str:
@@ -193,7 +197,7 @@ def qualify_key(key: str, terms: Sequence[LossTerm]) -> str:
     Raises:
         ConfigError: several terms have it, and the key names none of them.
     """
-    keys = [f"{term.section}.{setting}" for term, setting in find_owners(key, terms)]
+    keys = [f"{term.section}.{setting}" for term, setting in find_terms_with_setting(key, terms)]
     if len(keys) > 1:
         raise ConfigError(f"Several terms of the loss have the setting {key}. Set {' or '.join(keys)}.")
     return keys[0] if keys else key
@@ -209,33 +213,34 @@ def configure_terms(terms: Sequence[LossTerm], settings: Settings) -> tuple[Loss
     for key, value in flatten(settings, "loss.").items():
         section, _, setting = qualify_key(key, terms).rpartition(".")
         if section not in values:
-            known = [f"{term.section}.{field}" for term in terms for field in term.settings]
-            raise ConfigError(f"Unknown setting {key}. {remedies.for_key(key, value, known)}")
+            known_keys = [f"{term.section}.{field}" for term in terms for field in term.settings]
+            raise ConfigError(f"Unknown setting {key}. {remedies.for_key(key, value, known_keys)}")
         values[section][setting] = value
     configs = (build_section(term.spec.config, term.section, values[term.section]) for term in terms)
     return tuple(dataclasses.replace(term, config=config) for term, config in zip(terms, configs, strict=True))
 
 
 def require_matching_outputs(terms: Sequence[LossTerm], outputs: Sequence[OutputSpec]) -> None:
-    """Refuse a sum with a term that reads no output, or with no term for an output.
+    """Check that every term of a sum reads an output, and that every output is trained by a term.
 
     Raises:
-        ConfigError: it names the term to add or to leave out.
+        ConfigError: one does not. The message names the term to add or to remove.
     """
-    trained = {output.name for term in select_active_terms(terms) for output in term.select_outputs(outputs)}
-    untrained = [output for output in outputs if output.name not in trained]
-    missing = " and ".join(dict.fromkeys(task_of(output).loss for output in untrained))
-    if idle := [term for term in terms if not term.select_outputs(outputs)]:
+    trained_names = {output.name for term in select_active_terms(terms) for output in term.select_outputs(outputs)}
+    untrained = [output for output in outputs if output.name not in trained_names]
+    missing_losses = " and ".join(dict.fromkeys(task_of(output).loss for output in untrained))
+    if unused_terms := [term for term in terms if not term.select_outputs(outputs)]:
         tasks = ", ".join(dict.fromkeys(output.task for output in outputs))
-        addition = f", and add {missing}" if missing else ""
+        addition = f", and add {missing_losses}" if missing_losses else ""
         raise ConfigError(
-            f"The loss term {idle[0].name!r} reads no output: it does {', '.join(idle[0].spec.tasks)}, but the data "
-            f"ask for {tasks}. Remove {' and '.join(term.name for term in idle)} from the loss{addition}."
+            f"The loss term {unused_terms[0].name!r} reads no output: it does {', '.join(unused_terms[0].spec.tasks)}, "
+            f"but the data ask for {tasks}. Remove {' and '.join(term.name for term in unused_terms)} from the "
+            f"loss{addition}."
         )
     if untrained:
-        kept = ",".join(output.name for output in outputs if output.name in trained)
-        alternative = f', or predict only the rest with "outputs=[{kept}]"' if kept else ""
+        trained_list = ",".join(output.name for output in outputs if output.name in trained_names)
+        alternative = f', or predict only the rest with "outputs=[{trained_list}]"' if trained_list else ""
         raise ConfigError(
-            f"No term of the loss {name_loss(terms)!r} trains the output {untrained[0].name!r} ({untrained[0].task}). "
-            f"Add {missing} to the list of terms{alternative}."
+            f"No term of the loss {format_loss_name(terms)!r} trains the output {untrained[0].name!r} "
+            f"({untrained[0].task}). Add {missing_losses} to the list of terms{alternative}."
         )

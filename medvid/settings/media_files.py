@@ -1,4 +1,4 @@
-"""Find the videos, pictures and masks under a folder, whatever its layout."""
+"""Find the videos, images and masks under a folder, whatever its layout."""
 
 import functools
 import os
@@ -14,9 +14,11 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ReaderSpec
 
 MOST_UNRELATED = 100_000
-"""So many names are looked at in folders that hold no known file: a table may lie in a home folder."""
+"""The search stops after this many names in folders without any known file, since a table may lie in a home folder."""
 _WRITTEN_BY_MEDVID = {*StoredRun.MARKS, "annotated.json", "entry.json", "explanation.json", "latency.json"}
-_NO_DATA = re.compile(r"\..*|__MACOSX|@eaDir|(.*_)?fan\.\w+")  # hidden, made by archivers and file servers, fan masks
+_IGNORED_NAME = re.compile(
+    r"\..*|__MACOSX|@eaDir|(.*_)?fan\.\w+"
+)  # hidden, made by archivers and file servers, fan masks
 
 
 class FoundMedia(NamedTuple):
@@ -26,43 +28,44 @@ class FoundMedia(NamedTuple):
     is_complete: bool
 
 
-def find_media(root: Path, known: Iterable[str] = (), apart_from: Path | None = None) -> FoundMedia:
-    """Return the videos, pictures and masks under a folder that are not among the ``known`` paths.
+def find_media(root: Path, known_paths: Iterable[str] = (), apart_from: Path | None = None) -> FoundMedia:
+    """Return the videos, images and masks under a folder that are not among the ``known_paths``.
 
-    Hidden files, medvid's results and the folder ``apart_from`` are passed over. No link leads to a folder twice.
+    Hidden files, medvid's results and the ``excluded_folder`` are skipped. Links are followed, but no folder is
+    visited twice.
     """
-    known_names = _group_by_folder(known)
-    related = {*known_names, *(str(above) for folder in known_names for above in Path(folder).parents)}
-    seen = {os.path.realpath(apart_from)} if apart_from else set[str]()
+    known_names = _group_by_folder(known_paths)
+    related_folders = {*known_names, *(str(parent) for folder in known_names for parent in Path(folder).parents)}
+    visited = {os.path.realpath(apart_from)} if apart_from else set[str]()
     suffixes = (*clip_suffixes(), *SUFFIXES)
-    found: list[str] = []
-    unrelated_names = 0
+    files: list[str] = []
+    num_unrelated_names = 0
     for folder, subfolders, names in os.walk(root, followlinks=True):
-        real = os.path.realpath(folder)
-        is_passed_over = real in seen
-        if real not in related and not is_passed_over:
-            unrelated_names += len(subfolders) + len(names)
-            is_passed_over = unrelated_names > MOST_UNRELATED or not _WRITTEN_BY_MEDVID.isdisjoint(names)
-        if is_passed_over:
+        real_path = os.path.realpath(folder)
+        is_skipped = real_path in visited
+        if real_path not in related_folders and not is_skipped:
+            num_unrelated_names += len(subfolders) + len(names)
+            is_skipped = num_unrelated_names > MOST_UNRELATED or not _WRITTEN_BY_MEDVID.isdisjoint(names)
+        if is_skipped:
             subfolders.clear()
             continue
-        seen.add(real)
-        subfolders[:] = sorted(name for name in subfolders if not _NO_DATA.fullmatch(name))
+        visited.add(real_path)
+        subfolders[:] = sorted(name for name in subfolders if not _IGNORED_NAME.fullmatch(name))
         for name in sorted(names):
-            if name.lower() in known_names.get(real, ()) or _NO_DATA.fullmatch(name):
+            if name.lower() in known_names.get(real_path, ()) or _IGNORED_NAME.fullmatch(name):
                 continue
             if name.lower().endswith(suffixes) or _is_clip(folder, name):
-                found.append(Path(folder, name).relative_to(root).as_posix())
-    return FoundMedia(found, is_complete=unrelated_names <= MOST_UNRELATED)
+                files.append(Path(folder, name).relative_to(root).as_posix())
+    return FoundMedia(files, is_complete=num_unrelated_names <= MOST_UNRELATED)
 
 
-def is_picture(name: str) -> bool:
-    """Whether a file is named like a single picture."""
+def is_image_file(name: str) -> bool:
+    """Return whether a file has the suffix of a still image."""
     return name.lower().endswith(tuple(SUFFIXES))
 
 
-def is_result(folder: Path) -> bool:
-    """Whether medvid has written a folder."""
+def is_result_folder(folder: Path) -> bool:
+    """Return whether medvid has written a folder."""
     return any(os.path.isfile(folder / name) for name in _WRITTEN_BY_MEDVID)
 
 
@@ -77,7 +80,9 @@ def _group_by_folder(paths: Iterable[str]) -> dict[str, set[str]]:
 
 
 def _is_clip(folder: str, name: str) -> bool:
-    """Whether a file has no ending, as is usual for DICOM, and a format recognises its content."""
-    if os.path.splitext(name)[1][1:2].isalpha() or not os.path.isfile(path := Path(folder, name)):
+    """Return whether a file has no suffix, as is usual for DICOM, and a reader recognises its content."""
+    has_suffix = os.path.splitext(name)[1][1:2].isalpha()  # a DICOM UID such as 1.2.840 has none
+    path = Path(folder, name)
+    if has_suffix or not os.path.isfile(path):
         return False
-    return any(answer for _, answer in registry().asked(ReaderSpec, "recognises", path, []))
+    return any(is_recognised for _, is_recognised in registry().asked(ReaderSpec, "recognises", path, []))

@@ -1,4 +1,4 @@
-"""Find a model's published method, and list how the settings of a run differ from it."""
+"""Published methods (``train.method``): the training settings of a paper, and how a run's settings differ from them."""
 
 import dataclasses
 from collections.abc import Iterator, Mapping
@@ -9,7 +9,7 @@ from medvid.formatting import counted
 from medvid.settings.evaluation import EvaluateConfig
 from medvid.settings.layers import Layers
 from medvid.settings.loss_choice import inherit_settings
-from medvid.settings.loss_terms import LossTerm, find_terms, name_loss
+from medvid.settings.loss_terms import LossTerm, find_terms, format_loss_name
 from medvid.settings.origins import DEFAULT, Giver, Origin
 from medvid.settings.parsing import expand_short_keys, format_value
 from medvid.settings.resolved import ResolvedConfig
@@ -23,19 +23,26 @@ from medvid_core.specs import RANDOM, ModelSpec, PublishedMethod, Settings
 _SECTIONS = ("model", "preprocess", "clip", "augment", "loss", "optimizer", "schedule", "train")
 """The sections whose settings make up a method."""
 
-_OF_TRAINING = (
+_METHOD_TRAIN_FIELDS = (
     *("epochs", "max_steps", "batch_size", "accumulate", "precision", "ema", "patience", "trainable", "calibrate"),
     *("shrink", "partial_classes", "lesion_threshold", "lesion_level", "max_train_cases", "max_clips_per_case"),
     "max_windows",
 )
-"""The settings of ``train`` that change what a network learns or answers."""
+"""The ``train`` settings that change what a network learns or predicts."""
 
-_WITHOUT_EFFECT = ("model.scan_backend", "model.checkpointing", "augment.preset", "preprocess.joints")
-"""The first two change only time and memory. The others matter only through settings that are listed."""
+_IGNORED_KEYS = ("model.scan_backend", "model.checkpointing", "augment.preset", "preprocess.joints")
+"""Keys that are not compared. The first two affect only time and memory; the others act through compared settings."""
 
 
 class Length(NamedTuple):
-    """How long a run trains unless it stops early, and the clips of an epoch: its own, and as the paper cuts them."""
+    """The length of a run's training.
+
+    Attributes:
+        epochs: the number of epochs, unless training stops early.
+        batch_size: the number of clips per step.
+        clips: the number of clips per epoch.
+        published_clips: the number of clips per epoch if they were sampled as in the paper.
+    """
 
     epochs: float
     batch_size: int
@@ -49,70 +56,75 @@ def find_method(model: ModelSpec, name: object) -> PublishedMethod:
     Raises:
         ConfigError: the model has none of that name.
     """
-    known = {method.name: method for method in model.methods}
-    if not known:
+    methods = {method.name: method for method in model.methods}
+    if not methods:
         raise ConfigError(f"The model {model.name} has no published method. Leave train.method out.")
-    if str(name) not in known:
-        remedy = did_you_mean(str(name), known).strip() or f"Choose one of {', '.join(known)}."
+    if str(name) not in methods:
+        remedy = did_you_mean(str(name), methods).strip() or f"Choose one of {', '.join(methods)}."
         raise ConfigError(f"The model {model.name} has no method {name!r}. {remedy}")
-    return known[str(name)]
+    return methods[str(name)]
 
 
 def add_method(layers: Layers, method: PublishedMethod) -> None:
-    """Add the settings of a method. Its precision is left to the plan, and no teacher draws masks for it."""
+    """Add the settings of a method. The precision is left to the plan, and pseudo-labelling is off by default."""
     settings = {key: value for key, value in expand_short_keys(method.settings).items() if key != "train.precision"}
     layers.add({"train.unlabelled": False, **settings}, Origin(Giver.METHOD, (method.name,)))
 
 
-def describe_method(composed: ResolvedConfig, length: Length | None = None) -> dict[str, Any] | None:
-    """Return the method of a run with its differences, as the run records them; None if it follows none.
+def describe_method(resolved: ResolvedConfig, length: Length | None = None) -> dict[str, Any] | None:
+    """Return the record of a run's method and of the run's differences from it, or None if it follows no method.
 
-    ``without_origins`` repeats the differences, but does not say who has made each setting, so runs can be compared.
-    The ``length`` is known once the clips are listed.
+    ``without_origins`` lists the same differences without the origin of each setting, so that runs can be compared.
+    The ``length`` is known only once the clips are listed.
     """
-    method = composed.method
+    method = resolved.method
     if method is None:
         return None
-    origins = dict.fromkeys(_compare_start(composed, method), "") | dict(_compare_settings(composed, method, length))
+    # Each difference, with the origin of the setting that causes it, or "" if there is no single one.
+    origins = dict.fromkeys(_compare_network_and_weights(resolved, method), "")
+    origins |= dict(_compare_settings(resolved, method, length))
     if length and length.clips != length.published_clips:
         origins[f"an epoch has {counted(length.clips, 'clip')} instead of {length.published_clips}"] = ""
-    own = composed.settings
-    for departure, premises in _get_departures(composed, method).items():
-        if all(own.get(key) == value for key, value in premises.items()):
+    run_settings = resolved.settings
+    for departure, premises in _get_departures(resolved, method).items():
+        if all(run_settings.get(key) == value for key, value in premises.items()):
             origins[departure] = ""
     differences = [f"{difference} ({origin})" if origin else difference for difference, origin in origins.items()]
     record = {"name": method.name, "source": method.source, "differences": differences}
-    if composed.model.change:
-        record["changed_network"] = composed.model.base.rpartition("/")[2]
+    if resolved.model.change:
+        record["changed_network"] = resolved.model.base.rpartition("/")[2]
     return record | {"without_origins": list(origins)}
 
 
 def summarise_method(method: Mapping[str, Any]) -> str:
-    """Say in one line what `describe_method` has found. After training, ``epochs`` has a number for each run."""
+    """Summarise the result of `describe_method` in one line. After training, ``epochs`` has a number for each run."""
     length = f" for {_format_epochs(*method['epochs'])}" if "epochs" in method else ""
     network = f" on a changed {method['changed_network']}" if "changed_network" in method else ""
     differences = counted(len(method["differences"]), "difference")
     return f"the method of {method['source']}{network}{length}, with {differences}"
 
 
-def build_published_clips(composed: ResolvedConfig, method: PublishedMethod) -> ClipConfig:
-    """Return how the paper cuts its clips."""
-    return typed_section(ClipConfig, "clip", _collect_published(composed, method).section("clip"))
+def build_published_clips(resolved: ResolvedConfig, method: PublishedMethod) -> ClipConfig:
+    """Return the clip settings of the paper."""
+    return typed_section(ClipConfig, "clip", _collect_published(resolved, method).section("clip"))
 
 
 def _format_epochs(*epochs: float) -> str:
-    span = " to ".join(dict.fromkeys(f"{each:g}" for each in (min(epochs), max(epochs))))
+    span = " to ".join(dict.fromkeys(f"{count:g}" for count in (min(epochs), max(epochs))))
     return "1 epoch" if span == "1" else f"{span} epochs"
 
 
-def _get_departures(composed: ResolvedConfig, method: PublishedMethod) -> Mapping[str, Settings]:
-    """Return each departure with its premises, under the keys that these have in the run."""
+def _get_departures(resolved: ResolvedConfig, method: PublishedMethod) -> Mapping[str, Settings]:
+    """Return the method's known departures from the paper, each with the settings under which it applies.
+
+    The keys of loss settings are translated to those that they have in this run.
+    """
     if not isinstance(method.departures, Mapping):
         return {departure: {} for departure in method.departures}
-    published_terms = _find_published_terms(composed, method)
+    published_terms = _find_published_terms(resolved, method)
     keys = {
         f"{published.section}.{setting}": f"{term.section}.{setting}"
-        for term in composed.loss_terms
+        for term in resolved.loss_terms
         for published in filter(term.is_same_as, published_terms)
         for setting in term.settings
     }
@@ -122,69 +134,79 @@ def _get_departures(composed: ResolvedConfig, method: PublishedMethod) -> Mappin
     }
 
 
-def _find_published_terms(composed: ResolvedConfig, method: PublishedMethod) -> tuple[LossTerm, ...]:
-    return find_terms(registry(), expand_short_keys(method.settings).get("loss.name") or composed.inherited_loss)
+def _find_published_terms(resolved: ResolvedConfig, method: PublishedMethod) -> tuple[LossTerm, ...]:
+    return find_terms(registry(), expand_short_keys(method.settings).get("loss.name") or resolved.inherited_loss)
 
 
-def _compare_start(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
+def _compare_network_and_weights(resolved: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
     """Yield a sentence for a changed network, and for other weights. Another file format is no difference."""
-    if composed.model.change:
-        yield f"the network is changed: {composed.model.name} instead of {composed.model.base.rpartition('/')[2]}"
-    own = composed.weights
-    start = own.name if own else getattr(composed.weights_file, "name", RANDOM)
-    if own and not own.source:  # a model file bears the name of what it has started from
-        start = "taken from a trained model"
-    published = method.network.weights or RANDOM
-    content = attrgetter("settings", "trained_on", "megabytes")
-    alike = [each.name for each in composed.model.card.weights if own and content(each) == content(own)]
-    if start != published and not {start, published} <= set(alike):
-        yield f"the initial weights are {start} instead of {published}"
+    if resolved.model.change:
+        yield f"the network is changed: {resolved.model.name} instead of {resolved.model.base.rpartition('/')[2]}"
+    run_weights = resolved.weights
+    run_weights_name = run_weights.name if run_weights else getattr(resolved.weights_file, "name", RANDOM)
+    if run_weights and not run_weights.source:  # a model file has the name of the weights that it started from
+        run_weights_name = "taken from a trained model"
+    published_name = method.network.weights or RANDOM
+    get_content = attrgetter("settings", "trained_on", "megabytes")
+    equivalent_names = [
+        weights.name
+        for weights in resolved.model.card.weights
+        if run_weights and get_content(weights) == get_content(run_weights)
+    ]
+    if run_weights_name != published_name and not {run_weights_name, published_name} <= set(equivalent_names):
+        yield f"the initial weights are {run_weights_name} instead of {published_name}"
 
 
 def _compare_settings(
-    composed: ResolvedConfig, method: PublishedMethod, length: Length | None
+    resolved: ResolvedConfig, method: PublishedMethod, length: Length | None
 ) -> Iterator[tuple[str, str]]:
     """Yield a sentence for each setting that makes the run differ, with the origin of that setting."""
-    own = composed.settings | ({"train.batch_size": length.batch_size} if length else {})
-    published = dict(_list_published_values(composed, method))
-    departures = _get_departures(composed, method)
-    moot = {key for premises in departures.values() for key, value in premises.items() if value is None}
-    if {own["clip.sampling"], published["clip.sampling"]} - {"random", "equispaced"}:
-        moot.add("clip.per_case")
+    run_settings = resolved.settings
+    if length:
+        run_settings["train.batch_size"] = length.batch_size
+    published = dict(_list_published_values(resolved, method))
+    departures = _get_departures(resolved, method)
+    ignored_keys = {key for premises in departures.values() for key, value in premises.items() if value is None}
+    if {run_settings["clip.sampling"], published["clip.sampling"]} - {"random", "equispaced"}:
+        ignored_keys.add("clip.per_case")
     if length is None:
-        planned = {key for key, origin in composed.origins.items() if origin.giver is Giver.PLAN}
-        if own["train.max_steps"] is not None and "train.epochs" in planned and "train.max_steps" not in planned:
-            moot.add("train.epochs")
-    elif length.epochs < own["train.epochs"]:
-        moot.add("train.epochs")
+        planned_keys = {key for key, origin in resolved.origins.items() if origin.giver is Giver.PLAN}
+        if (
+            run_settings["train.max_steps"] is not None
+            and "train.epochs" in planned_keys
+            and "train.max_steps" not in planned_keys
+        ):
+            ignored_keys.add("train.epochs")
+    elif length.epochs < run_settings["train.epochs"]:
+        ignored_keys.add("train.epochs")
         if length.epochs != published["train.epochs"]:
             yield f"the schedule has {_format_epochs(length.epochs)} instead of {published['train.epochs']}", ""
     else:
-        moot.add("train.max_steps")
+        ignored_keys.add("train.max_steps")
     for key, value in published.items():
-        if key not in moot and format_value(own[key]) != format_value(value):
-            origin = composed.origins[key]
-            giver = "plan" if origin.giver is Giver.PLAN else str(origin)
-            yield f"{key}={format_value(own[key])} instead of {format_value(value)}", giver
+        if key not in ignored_keys and format_value(run_settings[key]) != format_value(value):
+            origin = resolved.origins[key]
+            origin_text = "plan" if origin.giver is Giver.PLAN else str(origin)
+            yield f"{key}={format_value(run_settings[key])} instead of {format_value(value)}", origin_text
 
 
-def _collect_published(composed: ResolvedConfig, method: PublishedMethod) -> Layers:
+def _collect_published(resolved: ResolvedConfig, method: PublishedMethod) -> Layers:
     published = Layers()
     published.add({"preprocess.name": NO_PREPROCESSOR, "evaluate.at": EvaluateConfig.at, **TOP_LEVEL}, DEFAULT)
-    published.add({"clip.frames": composed.model.clip.frames, "clip.size": composed.model.clip.size}, DEFAULT)
+    published.add({"clip.frames": resolved.model.clip.frames, "clip.size": resolved.model.clip.size}, DEFAULT)
     published.add(expand_short_keys(method.settings), Origin(Giver.METHOD, (method.name,)))
     return published
 
 
-def _list_published_values(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[tuple[str, Any]]:
-    """Yield the typed settings of a method, with defaults. Those of a replaced loss or preprocessor are moot."""
-    published = _collect_published(composed, method)
+def _list_published_values(resolved: ResolvedConfig, method: PublishedMethod) -> Iterator[tuple[str, Any]]:
+    """Yield the typed settings of a method, with defaults. Those of a replaced loss or preprocessor are skipped."""
+    published = _collect_published(resolved, method)
     for section in _SECTIONS:
         if section == "loss":
-            yield from _list_published_loss(composed, method, published)
+            yield from _list_published_loss(resolved, method, published)
             continue
         values = published.section(section)
-        config = getattr(composed.config, section)
+        config = getattr(resolved.config, section)
         if section in CHOSEN:
             name, _ = values.pop("name", (config.name, ""))
             if name != config.name:
@@ -192,25 +214,26 @@ def _list_published_values(composed: ResolvedConfig, method: PublishedMethod) ->
                 continue
             config = config.config
         for field, value in dataclasses.asdict(typed_section(type(config), section, values)).items():
-            matters = section != "train" or field in _OF_TRAINING or field in values
-            if matters and f"{section}.{field}" not in _WITHOUT_EFFECT:
+            is_relevant = section != "train" or field in _METHOD_TRAIN_FIELDS or field in values
+            if is_relevant and f"{section}.{field}" not in _IGNORED_KEYS:
                 yield f"{section}.{field}", value
-    if composed.config.train.unlabelled or composed.config.train.unlabelled_data:
+    if resolved.config.train.unlabelled or resolved.config.train.unlabelled_data:
         yield "train.unlabelled", published.get("train.unlabelled")
     metrics = published.get("metrics")
-    if composed.config.metrics[0] != (metrics if isinstance(metrics, str) else metrics[0]):  # it chooses the checkpoint
+    main_metric = metrics if isinstance(metrics, str) else metrics[0]
+    if resolved.config.metrics[0] != main_metric:  # the first metric selects the best checkpoint
         yield "metrics", metrics
     yield "evaluate.at", published.get("evaluate.at")
 
 
 def _list_published_loss(
-    composed: ResolvedConfig, method: PublishedMethod, published: Layers
+    resolved: ResolvedConfig, method: PublishedMethod, published: Layers
 ) -> Iterator[tuple[str, Any]]:
     """Yield the name of a method's loss, and the settings of those of its terms that the run's loss has too."""
-    published_terms = _find_published_terms(composed, method)
-    yield "loss.name", name_loss(published_terms)
-    inherit_settings(published, published_terms, composed.loss_terms)
-    for term in composed.loss_terms:
+    published_terms = _find_published_terms(resolved, method)
+    yield "loss.name", format_loss_name(published_terms)
+    inherit_settings(published, published_terms, resolved.loss_terms)
+    for term in resolved.loss_terms:
         if any(map(term.is_same_as, published_terms)):
             values = {key: value for key, value in published.section(term.section).items() if key != "name"}
             config = typed_section(type(term.config), term.section, values)

@@ -8,7 +8,7 @@ from typing import Any
 
 
 class Giver(Enum):
-    """Who can give a setting. The values are the forms in which ``run.json`` stores an origin, and must stay."""
+    """The possible sources of a setting. The values are format strings that ``run.json`` stores, so they must stay."""
 
     DEFAULT = "default"
     COMMAND_LINE = "command line"
@@ -31,20 +31,20 @@ class Giver(Enum):
 
 @dataclass(frozen=True)
 class Origin:
-    """The giver of a setting, with its names: that of a preset, say, or the path of a file."""
+    """The source of a setting, with the names that identify it, such as a preset's name or a file's path."""
 
     giver: Giver
     names: tuple[str, ...] = ()
 
     @property
-    def is_users(self) -> bool:
+    def is_from_user(self) -> bool:
         """Whether the user has given the value for this run."""
         return self.giver in (Giver.COMMAND_LINE, Giver.LAUNCHER, Giver.OPTION, Giver.FILE)
 
     @property
     def is_automatic(self) -> bool:
         """Whether medvid has chosen the value, so that another release may choose another."""
-        return not self.is_users and self.giver not in (Giver.METHOD, Giver.DERIVED_MODEL)
+        return not self.is_from_user and self.giver not in (Giver.METHOD, Giver.DERIVED_MODEL)
 
     @property
     def is_derived(self) -> bool:
@@ -67,8 +67,8 @@ def read_origins(record: Mapping[str, Any]) -> dict[str, Origin]:
 
 def _parse_origin(text: str) -> Origin:
     if not text.endswith((".yaml", ".yml")):  # a file may be called "preset for lungs.yaml"
-        for giver in Giver:
-            name = r"(\S+)" if giver is Giver.MODEL_ON_DATASET else "(.+)"
-            if found := re.fullmatch(giver.value.replace("{}", name), text):
-                return Origin(giver, found.groups())
+        for kind in Giver:
+            name_pattern = r"(\S+)" if kind is Giver.MODEL_ON_DATASET else "(.+)"
+            if match := re.fullmatch(kind.value.replace("{}", name_pattern), text):
+                return Origin(kind, match.groups())
     return Origin(Giver.FILE, (text,))

@@ -10,13 +10,13 @@ from medvid_core.plan import Choice
 
 @dataclass(frozen=True)
 class Plan:
-    """All decisions about a run.
+    """The planner's decisions about a run.
 
     Attributes:
-        choices: in the order in which they are shown.
+        choices: the decisions, in the order in which they are shown.
         weights: the name, in the model's card, of the weights to start from; empty: the user's, or random ones.
-        notes: what the user should know, such as weights that could not be had.
-        timings: what was measured on the machine, and what is ``expected`` of the run; empty if nothing was measured.
+        notes: messages for the user, for example that weights could not be downloaded.
+        timings: the machine's benchmark results, and the run's ``expected`` time; empty if nothing was measured.
     """
 
     choices: tuple[Choice, ...] = ()

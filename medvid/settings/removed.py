@@ -1,4 +1,4 @@
-"""The settings that no longer exist, but stand in the files and plans of earlier runs."""
+"""Settings that no longer exist, but that the files and plans of earlier runs still contain."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -39,11 +39,12 @@ class ResolvedConfig:
         weights: the published weights that the run starts from, if any.
         original: the name of the data set or, if it is a copy such as shards, of its original.
         plan: what ``preset=auto`` has chosen, and why; None for any other preset.
-        weights_file: the file that a new run starts from. Patients whom it has learnt from stay out of the test.
+        weights_file: the file that a new run starts from. Patients it was trained on are excluded from the test split.
         method: the published method that ``train.method`` names.
         given_data: the path after ``--data``, which may lie above the data set's folder.
         inherited_loss: the name of the loss that the run would have if the user had named none.
-        joins_earlier_runs: whether other runs of its series have begun, so that it must be trained as they were.
+        joins_earlier_runs: whether other runs of its cross-validation or comparison have begun. It must then be
+            trained as they were.
     """
 
     config: RunConfig
@@ -63,7 +64,7 @@ class ResolvedConfig:
 
     @property
     def input_spec(self) -> ClipSpec:
-        """The model's input, with the streams and the normalisation that the settings ask for. Errors: `input_of`."""
+        """The model's input, with the streams and the normalisation of these settings. See `input_of` for errors."""
         return input_of(self.model, self.config.model.config, self.config.clip.mean, self.config.clip.std)
 
     @property
@@ -71,36 +72,36 @@ class ResolvedConfig:
         """All values by dotted key, as plain data."""
         return flatten(self.config.to_dict())
 
-    def outputs(self, offered: Sequence[OutputSpec]) -> tuple[OutputSpec, ...]:
+    def outputs(self, available_outputs: Sequence[OutputSpec]) -> tuple[OutputSpec, ...]:
         """Return those outputs of the data that the run predicts; see `usable_outputs`."""
-        return usable_outputs(self.model, offered, self.config.outputs)
+        return usable_outputs(self.model, available_outputs, self.config.outputs)
 
 
 def usable_outputs(
-    spec: ModelSpec, outputs: Sequence[OutputSpec], wanted: Sequence[str] = ()
+    spec: ModelSpec, outputs: Sequence[OutputSpec], requested_names: Sequence[str] = ()
 ) -> tuple[OutputSpec, ...]:
-    """Return the outputs whose task the model does, e.g. the masks of data that hold masks and labels.
+    """Return the outputs whose task the model supports, e.g. the masks of data that hold masks and labels.
 
     Args:
         spec: the model.
-        outputs: what the data offer.
-        wanted: names of those to take; empty for all.
+        outputs: the outputs for which the data have labels.
+        requested_names: the names of the outputs to select; empty for all.
 
     Raises:
-        ConfigError: there is none, or a wanted one is not among them.
+        ConfigError: no output is usable, or a requested one does not exist or is not supported.
     """
     names = [output.name for output in outputs]
-    if not set(wanted) <= set(names):
-        matched = match_names(wanted, names)
-        wanted = [matched.get(name, name) for name in wanted]
-    for name in wanted:
+    if not set(requested_names) <= set(names):
+        matched_names = match_names(requested_names, names)
+        requested_names = [matched_names.get(name, name) for name in requested_names]
+    for name in requested_names:
         if name not in names:
             raise ConfigError(
-                f"outputs={list(wanted)}: the data offer no {name!r}.{did_you_mean(name, names)} "
+                f"outputs={list(requested_names)}: the data offer no {name!r}.{did_you_mean(name, names)} "
                 f"They offer: {', '.join(names)}."
             )
-    if wanted:
-        outputs = [output for output in outputs if output.name in wanted]
+    if requested_names:
+        outputs = [output for output in outputs if output.name in requested_names]
         require_tasks(spec, outputs)
     usable = tuple(output for output in outputs if output.task in spec.tasks)
     if not usable:

@@ -1,4 +1,4 @@
-"""All settings of a run. The docstring of each section says what its settings mean, and what values they take."""
+"""All settings of a run. The docstring of each section documents its settings and their values."""
 
 import dataclasses
 import typing
@@ -20,7 +20,7 @@ NO_PREPROCESSOR = "none"
 
 @dataclass
 class Chosen:
-    """A plugin's component by name, with its own configuration."""
+    """A selected component (model, data set, loss or preprocessor): its name, and its typed configuration."""
 
     name: str
     config: Any
@@ -36,7 +36,7 @@ class RunConfig:
     """Everything that determines a run.
 
     Attributes:
-        preset: the model's named partial settings in force.
+        preset: the name of the preset, a set of settings that the model defines.
         seed: seed of initialisation, order, augmentation and dropout.
         metrics: names of the metrics; the first decides which checkpoint is best. ``auto``: what is usual for the task.
         outputs: names of the outputs to predict, out of those the data offer; empty: all that the model can predict.
@@ -72,20 +72,21 @@ class RunConfig:
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain nested data that ``--config`` reads back."""
-        plain: dict[str, Any] = {}
-        for item in dataclasses.fields(self):
-            value = getattr(self, item.name)
+        values: dict[str, Any] = {}
+        for config_field in dataclasses.fields(self):
+            value = getattr(self, config_field.name)
             if isinstance(value, Chosen):
-                plain[item.name] = {"name": value.name, **value.settings}
+                values[config_field.name] = {"name": value.name, **value.settings}
             else:
-                plain[item.name] = dataclasses.asdict(value) if item.name in SECTIONS else value
-        plain["dataset"]["root"] = plain.pop("data_root")
-        return typing.cast("dict[str, Any]", with_lists(plain))
+                values[config_field.name] = dataclasses.asdict(value) if config_field.name in SECTIONS else value
+        values["dataset"]["root"] = values.pop("data_root")
+        return typing.cast("dict[str, Any]", with_lists(values))
 
 
+# The config class of each section that every run has, and the defaults of the settings outside any section.
 SECTIONS: Mapping[str, type] = {
-    name: kind
-    for name, kind in typing.get_type_hints(RunConfig).items()
-    if isinstance(kind, type) and dataclasses.is_dataclass(kind) and kind is not Chosen
+    name: field_type
+    for name, field_type in typing.get_type_hints(RunConfig).items()
+    if isinstance(field_type, type) and dataclasses.is_dataclass(field_type) and field_type is not Chosen
 }
 TOP_LEVEL: Settings = {"preset": "", "seed": 0, "metrics": ("auto",), "outputs": (), "cache": ""}

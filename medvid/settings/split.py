@@ -7,7 +7,7 @@ from medvid_core.config.settings import check_setting, require_choice
 
 @dataclass
 class SplitConfig:
-    """How cases without a split of their own are divided, group by group (no patient in two parts).
+    """How cases without a given split are divided into train, validation and test splits, grouped by patient.
 
     Attributes:
         val: fraction of the patients (groups) used to choose the best checkpoint.
@@ -15,7 +15,7 @@ class SplitConfig:
         seed: seed of the division, separate from the training seed so that runs can be compared on the same split.
         group: ``patient``: all cases of a patient (``group_id``) stay together; ``none``: every case on its own, which
             makes results too optimistic if patients have several cases.
-        stratify: what is balanced across parts and folds. ``auto``: the target (class, grade or number), or as
+        stratify: what is balanced across splits and folds. ``auto``: the target (class, grade or number), or as
             ``compound`` if only masks are predicted. ``compound``: any such target, the column ``stratum``, the number
             of annotated frames and the amount of each mask class. ``none``: nothing.
         attempts: number of random splits tried, of which the most balanced is kept; 0: ``cv`` does not shuffle the
@@ -26,10 +26,10 @@ class SplitConfig:
         keep_ids: whether ids that repeat a patient's name or number stay as they are, and get no pseudonyms.
         keep_folders: whether a folder of frames is one video with all its images, though their names show several
             recordings or a list gives fewer frames. Runs of releases up to 0.9.0 have this.
-        keep_shared: whether patients stay on both sides of a given split, and are scored although the model has
-            learnt from them. This repeats a published split, and marks the score as too optimistic.
+        keep_shared: whether patients stay on both sides of a given split, and are scored although the model was
+            trained on them. This repeats a published split, and marks the score as too optimistic.
         same_ids: whether an id means the same patient here as in another data set: in the data that the model or
-            ``--weights`` has learnt from, or in ``train.unlabelled_data``. null: refuse if the files do not show it.
+            ``--weights`` was trained on, or in ``train.unlabelled_data``. null: refuse if the files do not show it.
     """
 
     val: float = 0.15
@@ -47,7 +47,7 @@ class SplitConfig:
 
     @property
     def allows_shared(self) -> bool:
-        """Whether a patient may be both learnt from and scored."""
+        """Whether a patient may be used both for training and for evaluation."""
         return self.keep_shared or self.group == "none"
 
     def __post_init__(self) -> None:

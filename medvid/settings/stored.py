@@ -18,8 +18,8 @@ from medvid_core.io.versions import upgraded
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec
 
-_BEFORE_IN_RUNS = {"clip.blend": "mean", "clip.black_out": False, "clip.adapt": False, "study.pool": "none"}
-"""What a run did before these settings existed. A copy of its file outside its folder starts a new run without them."""
+_LEGACY_RUN_SETTINGS = {"clip.blend": "mean", "clip.black_out": False, "clip.adapt": False, "study.pool": "none"}
+"""The behaviour of runs that are older than these settings. It does not apply to a file copied out of its run."""
 
 _TAG = "tag:yaml.org,2002:"
 
@@ -30,57 +30,57 @@ def format_config(config: RunConfig) -> str:
 
 
 def upgrade_config(settings: dict[str, Any], path: Path) -> dict[str, Any]:
-    """Return the dotted settings of a file without its ``format``, and with what an earlier release left unsaid.
+    """Return a file's dotted settings without ``format``, completed with the values that an earlier release implied.
 
     Raises:
         ConfigError: a later release has written the file.
     """
     if settings.keys() >= TOP_LEVEL.keys():
-        settings = _drop_name_of_method(drop_removed_settings(settings))
+        settings = _replace_method_preset(drop_removed_settings(settings))
         settings.setdefault("split.keep_folders", True)  # up to 0.9.0
     if "format" in settings:
         current = upgraded("settings", settings, FORMAT, path, ConfigError)
         del current["format"]
         return current
     if StoredRun(path.parent).is_run:
-        settings = settings | {key: value for key, value in _BEFORE_IN_RUNS.items() if key not in settings}
+        settings = settings | {key: value for key, value in _LEGACY_RUN_SETTINGS.items() if key not in settings}
     if not settings.keys() >= TOP_LEVEL.keys():  # written by hand
         return settings
-    return settings | list_missing_settings(settings) | _list_earlier_readings(settings)
+    return settings | list_missing_settings(settings) | _infer_legacy_data_settings(settings)
 
 
-def is_method(model: ModelSpec, preset: object) -> bool:
-    """Whether the name of a preset is only that of one of the model's published methods."""
+def is_method_name(model: ModelSpec, preset: object) -> bool:
+    """Return whether a name belongs to one of the model's published methods, and not to one of its presets."""
     return any(method.name == preset and preset not in model.presets for method in model.methods)
 
 
-def _drop_name_of_method(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return a run's settings without a preset that is named like a method.
+def _replace_method_preset(stored: dict[str, Any]) -> dict[str, Any]:
+    """Replace a stored preset that is named like a method by the full preset.
 
-    The file holds all values that it has chosen. It does not become ``train.method``, which is another recipe.
+    The file already holds all values that the old preset chose. ``train.method`` is not set, since its recipe differs.
     """
     current = dict(stored)
     with suppress(PluginError):  # the tables of a run can be read without its plugins
-        if is_method(plugins.registry().get(ModelSpec, str(stored.get("model.name"))), stored["preset"]):
+        if is_method_name(plugins.registry().get(ModelSpec, str(stored.get("model.name"))), stored["preset"]):
             current["preset"] = FULL_PRESET
     return current
 
 
-def _list_earlier_readings(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings with which the data are read as by a release before 0.8.0, which its keys reveal."""
+def _infer_legacy_data_settings(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that read the data as a release before 0.8.0 did. The stored keys reveal the release."""
     layout = stored.get("dataset.name")
-    readings: dict[str, Any] = {}
+    legacy_settings: dict[str, Any] = {}
     if layout == "manifest" and stored.get("dataset.mask_sparse") is True and "dataset.mask_empty" not in stored:
-        readings["dataset.mask_empty"] = "absent_in_images"  # 0.1.0
+        legacy_settings["dataset.mask_empty"] = "absent_in_images"  # 0.1.0
     if stored.keys() & {"dataset.frame_classes", "dataset.untagged"} and "dataset.unmarked" not in stored:
-        readings["dataset.unmarked"] = "unknown"  # up to 0.5.0
+        legacy_settings["dataset.unmarked"] = "unknown"  # up to 0.5.0
     if "train.lesions" not in stored:  # up to 0.6.0
-        readings["train.lesions"] = []
+        legacy_settings["train.lesions"] = []
         if layout in ("annotations", "class-folders") and "dataset.stills" not in stored:
-            readings["dataset.stills"] = False
+            legacy_settings["dataset.stills"] = False
     if "train.method" not in stored and stored.get("dataset.stills", False) is None:  # 0.7.0
-        readings["dataset.stills"] = "by-name"
-    return readings
+        legacy_settings["dataset.stills"] = "by-name"
+    return legacy_settings
 
 
 class _Dumper(yaml.SafeDumper):  # type: ignore[misc]
@@ -88,8 +88,12 @@ class _Dumper(yaml.SafeDumper):  # type: ignore[misc]
         return True
 
     def represent_text(self, text: str) -> Any:
-        number = re.fullmatch(r"[-+]?([_.]*\d[\d_.]*(e[-+]?\d+)?|inf(inity)?|nan)|[yn]", text, re.IGNORECASE)
-        style = '"' if not text.isprintable() else "'" if number or "${" in text else None
+        is_ambiguous = re.fullmatch(r"[-+]?([_.]*\d[\d_.]*(e[-+]?\d+)?|inf(inity)?|nan)|[yn]", text, re.IGNORECASE)
+        style = None
+        if not text.isprintable():
+            style = '"'
+        elif is_ambiguous or "${" in text:  # unquoted, it may be read as a number, a boolean or an interpolation
+            style = "'"
         return self.represent_scalar(f"{_TAG}str", text, style)
 
     def process_tag(self) -> None:
@@ -106,5 +110,5 @@ _Dumper.add_multi_representer(enum.Enum, lambda dumper, member: dumper.represent
 
 
 def to_yaml(data: Any) -> str:
-    """Return plain data as YAML that the program reads back; a text that looks like an expression is marked."""
+    """Return plain data as YAML that `parse_yaml` reads back. A text that contains ``${`` is tagged ``!!str``."""
     return str(yaml.dump(data, Dumper=_Dumper, allow_unicode=True, sort_keys=False))

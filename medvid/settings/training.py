@@ -32,12 +32,14 @@ class TrainConfig(LoopConfig):
             their published file, which must be available whenever the model is loaded.
         trackers: experiment trackers that follow the run: ``tensorboard``, ``wandb``, ``trackio``, or a plugin's.
         calibrate: whether probabilities of whole cases are calibrated on the validation cases once training ends.
-        refit_probe: whether a linear probe is refitted with the validation cases, after they have decided its share of
-            the answer. These cases can then no longer be used to calibrate or evaluate the model.
-        motion_share: the weight, from 0 to 1, of the motion network in the answer; the linear probe gets the rest.
+        refit_probe: whether a linear probe is refitted with the validation cases, after they have decided its weight in
+            the prediction. These cases can then no longer be used to calibrate or evaluate the model.
+        motion_share: the weight, from 0 to 1, of the motion network in the prediction; the linear probe gets the rest.
             null: the validation cases decide.
-        shrink: whether numbers are shrunk towards their baseline after training, as far as left-out patients demand.
-        video_shares: with ``shrink``, the network's weight in each number, from 0 to 1. Empty: those patients decide.
+        shrink: whether numbers are shrunk towards their baseline after training, by a factor fitted on held-out
+            patients.
+        video_shares: with ``shrink``, the network's weight in each number, from 0 to 1. Empty: fitted on held-out
+            patients.
         temporal_steps: the steps for which ``model.temporal_stage`` is trained, after the rest of the network; null:
             as many as the rest has had, up to 600. It also sets the steps of Mamba in ``model.decoder``; null: 200.
         temporal_clips: the largest number of clips, of 16 frames each, from which the temporal stage learns.
@@ -49,12 +51,13 @@ class TrainConfig(LoopConfig):
         short_run: whether ``method`` takes its recipe for a short run in place of the paper's. null: it does, unless
             there is time for a quarter of the paper's epochs.
         partial_classes: the classes of the masks that were outlined in only some videos. In a video whose masks lack
-            such a class, it is neither learnt as background nor scored.
-        false_alarms_per_hour: how often a model of anomalies may raise an alarm in normal video. If the left-out normal
+            such a class, it is neither trained as background nor scored.
+        false_alarms_per_hour: how often a model of anomalies may raise an alarm in normal video. If the held-out normal
             video cannot support so low a rate, the model lists its most unusual moments, and raises no alarm.
         lesions: the classes of the masks that are followed, listed and scored as lesions. ``null``: the data decide.
         lesion_threshold: the peak probability that a lesion needs; 0 keeps all. ``null``: validation decides.
-        lesion_level: the peak that each piece of such a lesion needs. It is fitted, or set, with the threshold.
+        lesion_level: the peak probability that each connected component of such a lesion needs. It is fitted, or set,
+            with the threshold.
     """
 
     trainable: str = "all"
@@ -96,8 +99,8 @@ class TrainConfig(LoopConfig):
         require_choice("train.save", self.save, ("all", "trained"))
         require_choice("train.feature_precision", self.feature_precision, ("no", "bf16"))
         check_setting(0 <= (self.motion_share or 0) <= 1, "train.motion_share", self.motion_share, "from 0 to 1")
-        finite = self.cache_gb is None or 0 <= self.cache_gb < math.inf
-        check_setting(finite, "train.cache_gb", self.cache_gb, "0 or more")
+        is_finite = self.cache_gb is None or 0 <= self.cache_gb < math.inf
+        check_setting(is_finite, "train.cache_gb", self.cache_gb, "0 or more")
         for name, peak in (("threshold", self.lesion_threshold or 0), ("level", self.lesion_level)):
             check_setting(0 <= peak < 1, f"train.lesion_{name}", peak, "at least 0 and below 1")
         rate = self.false_alarms_per_hour
@@ -134,7 +137,7 @@ class OptimizerConfig:
 
     @property
     def is_own(self) -> bool:
-        """Whether a program has brought the optimiser."""
+        """Whether the optimiser is a custom one, passed as a Python object."""
         return self.name.startswith("own-")
 
     def __post_init__(self) -> None:
@@ -142,8 +145,8 @@ class OptimizerConfig:
             require_choice("optimizer.name", self.name, ("adam", "adamw", "sgd", "madgrad", "muon"))
         check_setting(0 < self.lr < math.inf, "optimizer.lr", self.lr, "above 0")
         factors = self.lr_scale.values()  # not checked to be numbers yet: a nested mapping comes through
-        numbers = all(isinstance(factor, int | float) and 0 < factor < math.inf for factor in factors)
-        check_setting(numbers, "optimizer.lr_scale", self.lr_scale, "names of parameters with factors above 0")
+        are_positive = all(isinstance(factor, int | float) and 0 < factor < math.inf for factor in factors)
+        check_setting(are_positive, "optimizer.lr_scale", self.lr_scale, "names of parameters with factors above 0")
         require_choice("optimizer.decay", self.decay, ("all", "weights"))
         check_setting(all(0 <= beta < 1 for beta in self.betas), "optimizer.betas", self.betas, "from 0 to below 1")
         check_setting(0 <= self.momentum < 1, "optimizer.momentum", self.momentum, "from 0 to below 1")
@@ -153,7 +156,7 @@ class OptimizerConfig:
 
 @dataclass
 class ScheduleConfig:
-    """The course of the learning rate.
+    """The learning-rate schedule.
 
     Attributes:
         name: ``cosine`` (half a cosine from ``optimizer.lr`` to ``final_lr``), ``poly`` (falls to ``final_lr`` with the

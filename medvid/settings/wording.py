@@ -1,4 +1,4 @@
-"""Word the errors of commands for a caller in Python."""
+"""Reword error messages for Python callers, by replacing command-line options with keyword arguments."""
 
 import re
 
@@ -22,21 +22,21 @@ _PHRASES = {
 def in_python(message: str) -> str:
     """Return a message of ``train`` or ``evaluate`` with the arguments of the function in place of the options."""
 
-    def reworded(found: re.Match[str]) -> str:
-        run, file, name, value = found.group("run", "file", "name", "value")
+    def reword_option(match: re.Match[str]) -> str:
+        run, file, name, value = match.group("run", "file", "name", "value")
         if run:
             return f"medvid.train(resume={_unquote(run)!r})"
         if file:
             return f"weights={_unquote(file)!r}"
-        if model := found["model"]:  # the next word may also be part of the sentence
+        if model := match["model"]:  # the next word may also be part of the sentence
             return f"model={model!r}" if normalise(model) in registry().names("model") else f"`model` {model}"
         if value:
             return f"{name}={value if value.isupper() else repr(value)}"
-        return f"`{name}`" if name else found[0]
+        return f"`{name}`" if name else match[0]
 
-    for phrase, instead in _PHRASES.items():
-        message = message.replace(phrase, instead)
-    return _OPTION.sub(reworded, message)
+    for phrase, replacement in _PHRASES.items():
+        message = message.replace(phrase, replacement)
+    return _OPTION.sub(reword_option, message)
 
 
 def _unquote(word: str) -> str:

@@ -13,51 +13,58 @@ from medvid_core import limits
 
 _TAG = "tag:yaml.org,2002:"
 _EXPONENT = re.compile(r"[-+]?[0-9](\.[0-9]+)?e[-+][0-9]+|[-+]?\.(inf|nan)")  # as programs write numbers
-_CHARACTERS_A_VALUE = 100
+_CHARACTERS_PER_VALUE = 100
 """A long text counts as several values, since aliases multiply its length too."""
-MOST_BYTES = limits.YAML_NODES * _CHARACTERS_A_VALUE
+MAX_YAML_BYTES = limits.YAML_NODES * _CHARACTERS_PER_VALUE
 
 
 class _Loader(yaml.SafeLoader):  # type: ignore[misc]
-    """Stops at the first value past a limit, and expands no alias to find out.
+    """A loader that limits the number of values and the nesting depth. It counts aliases without expanding them.
 
     Attributes:
-        marked: the texts that have the explicit tag ``!!str``.
+        literal_texts: the texts that have the explicit tag ``!!str``.
     """
 
     def __init__(self, text: str | bytes) -> None:
         super().__init__(text)
-        self.marked: set[str] = set()
-        self._values = self._level = self._deepest = 0
-        self._anchored: dict[str, tuple[int, int]] = {}  # anchor → its values and levels
+        self.literal_texts: set[str] = set()
+        self._num_values = 0
+        self._depth = 0
+        self._max_depth = 0
+        self._anchor_sizes: dict[str, tuple[int, int]] = {}  # anchor → its number of values and of levels
 
     def compose_node(self, parent: Any, index: Any) -> Any:
         event = self.peek_event()
         if isinstance(event, yaml.AliasEvent):
-            if event.anchor in self.anchors and event.anchor not in self._anchored:
+            if event.anchor in self.anchors and event.anchor not in self._anchor_sizes:
                 problem = f"the alias *{event.anchor} contains itself"
                 raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
-            self._count(*self._anchored.get(event.anchor, (0, 0)), event)
+            self._count(*self._anchor_sizes.get(event.anchor, (0, 0)), event)
             return super().compose_node(parent, index)
-        before, deepest, self._deepest = self._values, self._deepest, self._level
-        levels = int(not isinstance(event, yaml.ScalarEvent))
-        self._count(1 if levels else 1 + len(event.value) // _CHARACTERS_A_VALUE, levels, event)
-        self._level += levels
+        num_values_before = self._num_values
+        outer_max_depth = self._max_depth
+        self._max_depth = self._depth  # to measure the depth of this node alone
+        is_scalar = isinstance(event, yaml.ScalarEvent)
+        num_levels = 0 if is_scalar else 1
+        num_values = 1 + len(event.value) // _CHARACTERS_PER_VALUE if is_scalar else 1
+        self._count(num_values, num_levels, event)
+        self._depth += num_levels
         node = super().compose_node(parent, index)
-        self._level -= levels
+        self._depth -= num_levels
         if event.anchor:
-            self._anchored[event.anchor] = self._values - before, self._deepest - self._level
-        self._deepest = max(deepest, self._deepest)
-        if not levels and event.tag == f"{_TAG}str":
-            self.marked.add(event.value)
+            self._anchor_sizes[event.anchor] = (self._num_values - num_values_before, self._max_depth - self._depth)
+        self._max_depth = max(outer_max_depth, self._max_depth)
+        if is_scalar and event.tag == f"{_TAG}str":
+            self.literal_texts.add(event.value)
         return node
 
-    def _count(self, values: int, levels: int, event: Any) -> None:
-        self._values += values
-        self._deepest = max(self._deepest, self._level + levels)
-        if self._deepest > limits.NESTING:
+    def _count(self, num_values: int, num_levels: int, event: Any) -> None:
+        """Count a node or an alias, and raise an error if a limit is exceeded."""
+        self._num_values += num_values
+        self._max_depth = max(self._max_depth, self._depth + num_levels)
+        if self._max_depth > limits.NESTING:
             problem = f"it is nested too deeply: the limit is {limits.NESTING} levels"
-        elif self._values > limits.YAML_NODES:
+        elif self._num_values > limits.YAML_NODES:
             problem = f"it holds too many values: the limit is {limits.YAML_NODES:,}, with aliases expanded"
         else:
             return
@@ -65,7 +72,7 @@ class _Loader(yaml.SafeLoader):  # type: ignore[misc]
 
 
 class _ValueLoader(_Loader):
-    """Makes texts, numbers, truth values, lists and mappings, and refuses a key that is given twice."""
+    """Constructs only strings, numbers, booleans, lists and mappings, and rejects duplicate keys."""
 
     def compose_sequence_node(self, anchor: str | None) -> Any:
         node = super().compose_sequence_node(anchor)
@@ -75,7 +82,8 @@ class _ValueLoader(_Loader):
         return node
 
     def compose_mapping_node(self, anchor: str | None) -> Any:
-        node, seen = super().compose_mapping_node(anchor), set()
+        node = super().compose_mapping_node(anchor)
+        seen = set()
         for key, _ in node.value:
             if key.tag == f"{_TAG}str" and isinstance(key.value, str):
                 if key.value in seen:
@@ -84,13 +92,13 @@ class _ValueLoader(_Loader):
         return node
 
 
-def _as_typed(construct: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-    """Keep as text what YAML would change: ``off`` and ``False`` to false, ``1.10`` to 1.1, ``2_1`` to 21.
+def _preserve_spelling(construct: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    """Wrap a constructor to keep as text what YAML would respell: ``off``, ``False``, ``1.10`` or ``2_1``.
 
-    They may be the names of classes. A setting that is a truth value or a number converts the text.
+    These may be class names. A boolean or numeric setting converts the text later.
     """
 
-    def typed(loader: Any, node: Any) -> Any:
+    def construct_or_keep_text(loader: Any, node: Any) -> Any:
         text = loader.construct_scalar(node)
         try:
             value = text if ":" in text else construct(loader, node)
@@ -98,14 +106,14 @@ def _as_typed(construct: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]
         except ValueError, LookupError:  # thousands of digits, or a tag that does not fit
             return text
 
-    return typed
+    return construct_or_keep_text
 
 
 _SAFE = yaml.SafeLoader.yaml_constructors
 _ValueLoader.yaml_constructors = {
     None: _SAFE[None],
     **{_TAG + name: _SAFE[_TAG + name] for name in ("null", "str", "seq", "map")},
-    **{_TAG + name: _as_typed(_SAFE[_TAG + name]) for name in ("bool", "int", "float")},
+    **{_TAG + name: _preserve_spelling(_SAFE[_TAG + name]) for name in ("bool", "int", "float")},
     **{_TAG + name: _SAFE[f"{_TAG}str"] for name in ("timestamp", "value", "merge")},
 }
 _ValueLoader.add_multi_constructor(  # how OmegaConf writes a path
@@ -117,18 +125,18 @@ _ValueLoader.add_implicit_resolver(  # YAML 1.1 takes 1e-3 for text
 
 
 def parse_yaml(text: str | bytes) -> tuple[Any, set[str]]:
-    """Return what a YAML text holds, and those of its texts that are marked with ``!!str``.
+    """Return the content of a YAML text, and the strings in it that are tagged ``!!str``.
 
     Raises:
         yaml.YAMLError: it is not YAML, holds other objects, or is too large.
     """
     loader = _ValueLoader(text)
     try:
-        return loader.get_single_data(), loader.marked
+        return loader.get_single_data(), loader.literal_texts
     except (ValueError, OverflowError) as error:  # an escape that names no character
         raise yaml.YAMLError(f"found an unknown escape: {error}") from error
 
 
 def parse_yaml_nodes(text: str | bytes) -> Any:
-    """Return the root node of a YAML text, whose nodes know their lines; None if it is empty. See `parse_yaml`."""
+    """Return the root node of a YAML text, with line numbers, or None if it is empty. See `parse_yaml`."""
     return _Loader(text).get_single_node()

@@ -9,7 +9,7 @@ import pytest
 
 from medvid import clips
 from medvid.settings.composition import compose
-from medvid.settings.launcher import launcher_settings, options_in
+from medvid.settings.launcher import parse_launcher_options, read_launcher_settings
 from medvid.settings.origins import FROM_LAUNCHER
 from medvid.system import devices
 from medvid_core import plugins
@@ -29,7 +29,7 @@ def launch(monkeypatch):
 
 def test_the_launchers_defaults_choose_nothing(launch):
     launch(MIXED_PRECISION="no", DYNAMO_BACKEND="NO", DYNAMO_MODE="default", DYNAMO_USE_DYNAMIC="None")
-    assert launcher_settings() == {}
+    assert read_launcher_settings() == {}
 
 
 def test_its_settings_become_ours(launch):
@@ -91,8 +91,8 @@ def test_a_stored_run_is_not_changed_by_it(launch, refused, medvid, tiny_run, tm
 )
 def test_its_command_line_is_read(program):
     words = ["--gradient-accumulation-steps=4", "--mixed_precision", "no", "-m", "medvid", "--gradient_clipping=1"]
-    assert options_in([*program, *words]) == {"gradient_accumulation_steps": "4", "mixed_precision": "no"}
-    assert options_in(["torchrun", *words]) is None
+    assert parse_launcher_options([*program, *words]) == {"gradient_accumulation_steps": "4", "mixed_precision": "no"}
+    assert parse_launcher_options(["torchrun", *words]) is None
 
 
 @pytest.mark.slow
