@@ -1,1 +1,1 @@
-"""What only the program reads from the folder of a run, and from the description of its model."""
+"""Readers for the parts of a run's folder, and of its model's description, that plugins do not need."""

@@ -1,4 +1,4 @@
-"""Say why the answers of a trained model may be wrong."""
+"""Warnings that apply to every prediction of a trained model. A `Remark` of the kind "caution" is a warning."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -25,37 +25,41 @@ POSITION_CAUTION = (
 
 
 def answers_for(pooling: Mapping[str, Any]) -> str:
-    """Say what gets an answer under a pooling; a calibration holds for one such kind of answer."""
+    """Describe the unit of prediction: single videos, or pooled studies. A calibration holds for only one unit."""
     if not pooling:
         return "single videos"
     views = pooling["views"]
-    only = f" of the views {', '.join(sorted(views)).casefold()}" if views else ""
-    return f"studies pooled by {pooling['pool']}{only}"
+    views_clause = f" of the views {', '.join(sorted(views)).casefold()}" if views else ""
+    return f"studies pooled by {pooling['pool']}{views_clause}"
 
 
-def list_model_remarks(info: ModelInfo, answers: str = "", *, decides: bool = True) -> list[Remark]:
-    """Return why any answer of a model may be wrong.
+def list_model_remarks(info: ModelInfo, prediction_unit: str = "", *, decides: bool = True) -> list[Remark]:
+    """Return the reasons why any prediction of a model may be wrong.
 
     Args:
         info: the model's description.
-        answers: what gets an answer, unless the pooling says it.
-        decides: whether the model's thresholds and alarms are used.
+        prediction_unit: what is predicted, as from `answers_for`. By default, the model's pooling determines it.
+        uses_thresholds: whether the model's thresholds and alarms are used.
     """
-    cautions = []
+    texts = []
     if info.depends_on_position:
-        cautions.append(for_commands(POSITION_CAUTION, _DEPENDS_ON_POSITION))
+        texts.append(for_commands(POSITION_CAUTION, _DEPENDS_ON_POSITION))
     if info.synthetic:
-        cautions.append(SYNTHETIC)
+        texts.append(SYNTHETIC)
     if decides:
-        now = answers or answers_for(info.pooling)
-        others = dict.fromkeys(fit.answers for fit in info.calibration if fit.thresholds and fit.answers != now)
-        cautions += [f"The thresholds were chosen for {then}: for {now}, they may not hold." for then in others]
-    remarks = [Remark("caution", text, of_model=True) for text in cautions]
-    if decides and info.lesions.get("had_empty_frames") == 0:  # this speaks against no single mask
+        current_unit = prediction_unit or answers_for(info.pooling)
+        other_units = dict.fromkeys(
+            fit.answers for fit in info.calibration if fit.thresholds and fit.answers != current_unit
+        )
+        texts += [
+            f"The thresholds were chosen for {unit}: for {current_unit}, they may not hold." for unit in other_units
+        ]
+    remarks = [Remark("caution", text, of_model=True) for text in texts]
+    if decides and info.lesions.get("had_empty_frames") == 0:  # only a note: no single mask is affected
         remarks.append(Remark("note", NO_HEALTHY_FRAMES, of_model=True))
     return remarks
 
 
-def list_model_cautions(info: ModelInfo, answers: str = "") -> tuple[str, ...]:
+def list_model_cautions(info: ModelInfo, prediction_unit: str = "") -> tuple[str, ...]:
     """Return the texts of `list_model_remarks`."""
-    return tuple(remark.text for remark in list_model_remarks(info, answers))
+    return tuple(remark.text for remark in list_model_remarks(info, prediction_unit))

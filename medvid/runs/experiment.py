@@ -10,22 +10,24 @@ _current: ContextVar[tuple[Path, Mapping[Path, str]] | None] = ContextVar("exper
 
 @contextmanager
 def group_runs(folder: Path, rows: Mapping[Path, str] | None = None) -> Iterator[None]:
-    """Let the runs that start in this block belong to the experiment in a folder. ``rows`` names its rows by folder."""
-    with _current.set((folder.resolve(), {path.resolve(): name for path, name in (rows or {}).items()})):
+    """Context manager in which new runs belong to the experiment in ``folder``. ``rows`` maps folders to row names."""
+    row_names = {path.resolve(): name for path, name in (rows or {}).items()}
+    with _current.set((folder.resolve(), row_names)):
         yield
 
 
 def get_experiment_folder() -> Path | None:
-    """Return the folder of the experiment whose runs start now; None outside `group_runs`."""
+    """Return the folder of the current experiment, or None outside `group_runs`."""
     current = _current.get()
     return current and current[0]
 
 
 def describe_experiment(directory: Path) -> dict[str, str]:
-    """Return the ``name`` of a run's experiment, its ``row``, and its folder in there as ``run``; empty without one."""
-    if (current := _current.get()) is None:
+    """Return the ``name`` of a run's experiment, its ``row``, and its relative path as ``run``; empty without one."""
+    current = _current.get()
+    if current is None:
         return {}
     folder, rows = current
-    place = directory.resolve()
-    row = next((name for path, name in rows.items() if place.is_relative_to(path)), "")
-    return {"name": folder.name, "row": row, "run": place.relative_to(folder, walk_up=True).as_posix()}
+    run_path = directory.resolve()
+    row = next((name for path, name in rows.items() if run_path.is_relative_to(path)), "")
+    return {"name": folder.name, "row": row, "run": run_path.relative_to(folder, walk_up=True).as_posix()}

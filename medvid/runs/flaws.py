@@ -1,4 +1,7 @@
-"""Why the scores of a run or an evaluation may flatter. Decisions read these codes, never the wording of a note."""
+"""Flaws of an evaluation, such as data leakage, that may make its scores too optimistic.
+
+Program logic reads these codes, never the wording of a note.
+"""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -9,19 +12,19 @@ from medvid_core.remarks import Note, Remark, as_remark
 
 
 class Flaw(StrEnum):
-    """A weakness of a test. Records store the values, which must therefore never change."""
+    """A methodological flaw of an evaluation. Records store the values, which must therefore never change."""
 
-    STRADDLING = "straddling"
-    LEARNT_BEFORE = "learnt_before"
-    SEEN_UNLABELLED = "seen_unlabelled"
-    UNKNOWN_PATIENTS = "unknown_patients"
-    MODEL_LABELLED = "model_labelled"
-    SCRIBBLES = "scribbles"
-    UNTESTED_CLASSES = "untested_classes"
-    SKIPPED_CASES = "skipped_cases"
+    STRADDLING = "straddling"  # a patient is in both the training and the test split
+    LEARNT_BEFORE = "learnt_before"  # the initial weights were trained on test patients
+    SEEN_UNLABELLED = "seen_unlabelled"  # test videos were used in training, without their labels
+    UNKNOWN_PATIENTS = "unknown_patients"  # overlap with the training patients cannot be checked
+    MODEL_LABELLED = "model_labelled"  # the ground truth was made by a model
+    SCRIBBLES = "scribbles"  # most pixels of the masks are unlabelled
+    UNTESTED_CLASSES = "untested_classes"  # a class does not occur in any test case
+    SKIPPED_CASES = "skipped_cases"  # some cases were excluded from the evaluation
 
     def mark(self, text: str) -> Remark:
-        """Return the text as a caution that has this flaw as its code."""
+        """Return the text as a warning that has this flaw as its code."""
         return Remark("caution", text, code=self.value)
 
 
@@ -41,7 +44,7 @@ SCRIBBLES_NOTE = Flaw.SCRIBBLES.mark(
     "the labelled pixels, and say little about the outlines. Outline some patients fully, and evaluate on those"
 )
 
-_RELEASED_WORDING = {
+_LEGACY_NOTE_PATTERNS = {
     Flaw.STRADDLING: "^clips of one patient are on both sides of the split",
     Flaw.LEARNT_BEFORE: "^the run that made --weights was trained",
     Flaw.SEEN_UNLABELLED: "in training, but without labels|without labels, which may flatter them",
@@ -60,12 +63,12 @@ def read_flaws(record: Mapping[str, Any]) -> dict[str, list[str]]:
         return dict(record["flaws"])
     notes = record.get("notes") or ()
     return collect_flaws(
-        flaw.mark(note) for note in notes for flaw, pattern in _RELEASED_WORDING.items() if re.search(pattern, note)
+        flaw.mark(note) for note in notes for flaw, pattern in _LEGACY_NOTE_PATTERNS.items() if re.search(pattern, note)
     )
 
 
 def collect_flaws(notes: Iterable[Note], record: Mapping[str, Any] | None = None) -> dict[str, list[str]]:
-    """Return the entry ``flaws`` for new notes: those that a ``record`` has, and the codes of the notes."""
+    """Return the entry ``flaws`` of a record: the flaws already in ``record``, and those of the new ``notes``."""
     flaws = {code: list(texts) for code, texts in (read_flaws(record) if record else {}).items()}
     for remark in map(as_remark, notes):
         if remark.code in tuple(Flaw):

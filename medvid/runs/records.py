@@ -12,10 +12,10 @@ from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun, is_unreleased
 
 VALIDATED_WITH = "validated_with"
-"""In the record of a run that was scored again: the first ``metric`` and the settings of scoring of its training."""
+"""A key in the record of a rescored run. It holds the first ``metric`` and the evaluation settings of its training."""
 
 IS_SCORING = "is_scoring"
-"""In the record of a finished run while its tables are replaced."""
+"""A key that is in the record of a finished run while its result tables are being replaced."""
 
 
 def require_resumable(run: StoredRun) -> StoredRun:
@@ -29,38 +29,38 @@ def require_resumable(run: StoredRun) -> StoredRun:
 
 
 def read_unlabelled(run: StoredRun) -> list[str]:
-    """Return the ids of the videos that a run has learnt from without masks."""
+    """Return the ids of the videos without masks that a run was trained on."""
     return list(read_json(run / run.SPLITS).get("unlabelled", ())) if run.splits else []
 
 
 def read_omitted(run: StoredRun) -> frozenset[str]:
-    """Return the ids of the cases in its parts that a run has neither learnt from nor scored."""
+    """Return the ids of the cases in a run's splits that were neither trained on nor scored."""
     return frozenset(read_json(run / run.SPLITS).get("omitted", ()))
 
 
 def read_identities(run: StoredRun) -> dict[str, Any]:
-    """Return what a run remembers of its recordings, for `Memory.from_dict`; empty if it is older than such records."""
+    """Return the identifiers of a run's recordings, for `Memory.from_dict`; empty for a run that stored none."""
     return read_json(run / run.IDENTITIES)
 
 
 def read_validation_metric(record: Mapping[str, Any]) -> str:
-    """Return the first metric of a run's training, to which the best value in its record belongs."""
+    """Return the metric that selected a run's best checkpoint. The best value in its record refers to this metric."""
     return str(record.get(VALIDATED_WITH, {}).get("metric") or next(iter(record.get("metrics", ())), ""))
 
 
 def count_frames_holding(run: StoredRun, classes: Sequence[str]) -> list[int]:
     """Return how many annotated frames, over all cases, contain each of the mask's classes."""
-    found = [0] * len(classes)
+    frame_counts = [0] * len(classes)
     try:
-        for line in read_rows(run / run.PIXELS):
-            found[classes.index(line["true"])] += int(line["frames"])
+        for row in read_rows(run / run.PIXELS):
+            frame_counts[classes.index(row["true"])] += int(row["frames"])
     except (FileNotFoundError, KeyError, ValueError) as error:
         raise DataError(f"{run / run.PIXELS} is damaged: {error}. {run.how_to_rescore}") from error
-    return found
+    return frame_counts
 
 
 def forget_after(run: Run, step: int) -> None:
     """Drop the result, and log lines later than ``step``: a resumed run writes them again."""
     if run.main and run.has_begun:
-        kept = [line for line in run.stored.log if line["step"] <= step and line.get("kind") != "result"]
-        write_text(run.directory / StoredRun.LOG, "".join(f"{json.dumps(line)}\n" for line in kept))
+        kept_lines = [line for line in run.stored.log if line["step"] <= step and line.get("kind") != "result"]
+        write_text(run.directory / StoredRun.LOG, "".join(f"{json.dumps(line)}\n" for line in kept_lines))

@@ -1,4 +1,4 @@
-"""What a model has learnt from and how well it scored. Its file keeps this, and pages tell it to their readers."""
+"""A summary of a model's training data and score, which is stored in its file and shown on its pages."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 FEWEST_PATIENTS = 5
-"""Nothing is kept of a test on fewer. It proves little, and says too much about each of them."""
+"""No score is stored for fewer patients. It would prove little, and reveal too much about each of them."""
 
 
 def round_score(value: float) -> float:
@@ -24,8 +24,8 @@ class Score:
         metric: its name, such as ``dice``.
         is_higher_better: its direction.
         value: over all scored cases.
-        baseline: that of the best simple answer, such as a constant; None if the run has scored none.
-        may_flatter: whether the run has found a flaw in its test.
+        baseline: the score of the best trivial predictor, such as a constant; None if the run has scored none.
+        may_flatter: whether the run has found a flaw in its evaluation that may make the score too optimistic.
     """
 
     metric: str
@@ -48,9 +48,9 @@ class TrainingSummary:
 
     Attributes:
         videos: the number of training videos.
-        patients: that of their patients.
-        split: the part of the data that was scored: ``test``, ``val`` or ``train``.
-        scored_patients: the number of its patients.
+        patients: the number of training patients.
+        split: the split that was scored: ``test``, ``val`` or ``train``.
+        scored_patients: the number of patients in that split.
         score: None if they were too few, or the metric was undefined.
     """
 

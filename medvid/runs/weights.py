@@ -1,4 +1,4 @@
-"""Describe the weights of a model: those that it started from, and its own as a start for others."""
+"""Describe a model's initial weights, hash its weights, and describe a trained model as initial weights for others."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def weights_named(name: str) -> dict[str, str]:
 
 
 def index_by_name(entries: Iterable[Weights]) -> dict[str, Weights]:
-    """Return published weights under all that ``--weights`` takes for them: name, aliases and repository."""
+    """Index published weights by every name that ``--weights`` accepts: name, aliases and repository."""
     index: dict[str, Weights] = {}
     for weights in entries:
         for name in filter(None, (weights.name, *weights.aliases, weights.repository)):
@@ -61,19 +61,19 @@ def normalised_as(model: nn.Module, mean: tuple[float, ...], std: tuple[float, .
     Args:
         model: one made by `medvid_core.create_model` or in training; others have no input description, and stay
             unchanged.
-        mean: of each channel, of pictures scaled to [0, 1].
-        std: standard deviation of each channel, of the same pictures.
+        mean: the mean of each channel, for images scaled to [0, 1].
+        std: the standard deviation of each channel, for the same images.
     """
     info = getattr(model, "medvid", None)
     if not isinstance(info, ModelInfo):
         return
-    usual = info.spec.clip
-    if (info.clip.mean, info.clip.std) == (usual.mean, usual.std):
+    default_clip = info.spec.clip
+    if (info.clip.mean, info.clip.std) == (default_clip.mean, default_clip.std):
         model.medvid = replace(info, clip=replace(info.clip, mean=mean, std=std))  # type: ignore[assignment]
 
 
 def list_prefixes(keys: Iterable[str], least_keys: int) -> list[str]:
-    """Return the empty prefix, and each that so many keys share and that ends in a dot; the shortest first."""
+    """Return "" and each dotted prefix that at least ``min_keys`` keys share, the shortest first."""
     counts = Counter(key[: index + 1] for key in keys for index, character in enumerate(key) if character == ".")
     return ["", *sorted((prefix for prefix, count in counts.items() if count >= least_keys), key=len)]
 
@@ -98,12 +98,12 @@ def hash_tensors(tensors: Iterable[tuple[str, Tensor]]) -> str:
 def as_weights(info: ModelInfo, spec: ModelSpec, name: str = "") -> Weights:
     """Describe a model, whose spec is ``spec``, as weights to start from: its origin and its settings.
 
-    Clip settings that follow from the model's own are left out, so that they change with them.
+    Clip settings that the model's settings imply are omitted, so that they follow any change to those.
     """
-    own = {f"model.{key}": value for key, value in info.config.items()}
-    clip = {f"clip.{key}": value for key, value in info.clip_settings.items()}
-    clip |= {"clip.mean": info.clip.mean, "clip.std": info.clip.std}
-    follow = derive_settings(spec, own)
+    model_settings = {f"model.{key}": value for key, value in info.config.items()}
+    clip_settings = {f"clip.{key}": value for key, value in info.clip_settings.items()}
+    clip_settings |= {"clip.mean": info.clip.mean, "clip.std": info.clip.std}
+    implied_settings = derive_settings(spec, model_settings)
     return Weights(
         name=info.weights.get("name", name),
         source="",
@@ -111,7 +111,8 @@ def as_weights(info: ModelInfo, spec: ModelSpec, name: str = "") -> Weights:
         terms=info.weights.get("terms", ""),
         trained_on=info.weights.get("trained_on", ""),
         datasets=tuple(info.weights.get("datasets", "").split()),
-        settings=own | {key: value for key, value in clip.items() if follow.get(key) != value},
+        settings=model_settings
+        | {key: value for key, value in clip_settings.items() if implied_settings.get(key) != value},
     )
 
 
