@@ -25,7 +25,7 @@ _HUB_URL = re.compile(r"https://huggingface\.co/([^/]+/[^/]+)/resolve/([^/]+)/([
 
 
 class _HubFile(NamedTuple):
-    """A file on the Hub, by the names that the client gives these arguments."""
+    """A file on the Hub. The field names are the keyword arguments of the Hub's client."""
 
     repo_id: str
     filename: str
@@ -40,22 +40,22 @@ def _locate_on_hub(weights: Weights) -> _HubFile | None:
 
 
 def find_in_hub_cache(weights: Weights) -> Path | None:
-    """Return the file if it is in the cache of the Hub's client; nothing is asked of the network."""
+    """Return the file's path in the cache of the Hub's client, or None. The network is not used."""
     hub_file = _locate_on_hub(weights)
     path = try_to_load_from_cache(**hub_file._asdict()) if hub_file else None
     return Path(path) if isinstance(path, str) else None
 
 
 def explain_manual_download(weights: Weights, path: Path) -> str:
-    """Say which file to put where. ``--weights`` cannot name those of a preprocessor, which have no importer."""
-    inside = f"{weights.file} from " if not weights.address or weights.address.endswith(".zip") else ""
-    where = weights.address or weights.page
-    otherwise = ", or give your copy with --weights FILE" if weights.source else ""
-    return f"Get {inside}{where} and save it as {path}{otherwise}."
+    """Explain how to download a file by hand. ``--weights`` is suggested only for weights that have an importer."""
+    archive_member = f"{weights.file} from " if not weights.address or weights.address.endswith(".zip") else ""
+    address = weights.address or weights.page
+    alternative = ", or give your copy with --weights FILE" if weights.source else ""
+    return f"Get {archive_member}{address} and save it as {path}{alternative}."
 
 
 def has_wrong_checksum(file: Path, weights: Weights) -> bool:
-    """Whether a file's SHA-256 differs from the digits that are known of these weights."""
+    """Return whether a file's SHA-256 differs from the known one of these weights, which may be only a prefix."""
     return bool(weights.sha256) and not sha256(file).startswith(weights.sha256)
 
 
@@ -82,9 +82,11 @@ def download(weights: Weights, path: Path) -> None:
             elif has_wrong_checksum(file, weights):
                 raise CheckpointError("its checksum is wrong")
             file.replace(path)
-    except Exception as error:  # the Hub's client passes on those of its HTTP library, which changes with its version
+    except Exception as error:  # the Hub's client raises the errors of its HTTP library, which varies by version
         remedy = explain_manual_download(weights, path)
-        raise CheckpointError(f"The download of {weights.name} failed: {_explain(error)}. {remedy}") from error
+        raise CheckpointError(
+            f"The download of {weights.name} failed: {_describe_download_error(error)}. {remedy}"
+        ) from error
 
 
 def _download_from_hub(weights: Weights, hub_file: _HubFile) -> Path:
@@ -101,34 +103,34 @@ def _download_from_hub(weights: Weights, hub_file: _HubFile) -> Path:
 
 
 def _download_url(url: str, file: Path) -> None:
-    before = socket.getdefaulttimeout()
+    previous_timeout = socket.getdefaulttimeout()
     socket.setdefaulttimeout(constants.HF_HUB_DOWNLOAD_TIMEOUT)  # torch.hub takes none, and would wait for ever
     try:
         torch.hub.download_url_to_file(url, str(file))
     finally:
-        socket.setdefaulttimeout(before)
+        socket.setdefaulttimeout(previous_timeout)
 
 
 def _unzip(archive_path: Path, file: Path) -> None:
     """Unpack the member that has the name of ``file``."""
     with zipfile.ZipFile(archive_path) as archive:
-        member = {PurePosixPath(each.filename).name: each for each in archive.infolist()}[file.name]
+        member = {PurePosixPath(entry.filename).name: entry for entry in archive.infolist()}[file.name]
         if member.file_size > limits.PACKING * member.compress_size:
             raise CheckpointError(f"it unpacks to more than {limits.PACKING} times its size, the limit")
         Path(archive.extract(member, file.parent)).replace(file)
 
 
 def _link(cached: Path, file: Path) -> None:
-    """Give a file of the Hub's cache, where nearly all are ``model.safetensors``, a name of its own."""
+    """Link or copy a file of the Hub's cache, where nearly all are called ``model.safetensors``, to a specific name."""
     for link in (os.link, os.symlink):
         with suppress(OSError):
             return link(cached, file)
     shutil.copyfile(cached, file)
 
 
-def _explain(error: BaseException) -> str:
-    """Return the first line of an error; for a refusal of the Hub or a timeout, also what to do about it."""
-    if isinstance(error, LocalEntryNotFoundError):  # it blames the connection, whatever the server has answered
+def _describe_download_error(error: BaseException) -> str:
+    """Return the first line of an error, with advice if the Hub denied access or the connection timed out."""
+    if isinstance(error, LocalEntryNotFoundError):  # its message blames the connection, whatever the response was
         error = error.__cause__ or error
     reason = str(getattr(error, "reason", error)).strip().partition("\n")[0].rstrip(".") or type(error).__name__
     if isinstance(error, HfHubHTTPError) and error.response.status_code in (401, 403):

@@ -1,4 +1,4 @@
-"""``plugins weights``: a table of the published weights that models list, or all that is known of one."""
+"""The command ``plugins weights``: a table of the published weights that models list, or the details of one entry."""
 
 import json
 import re
@@ -16,36 +16,36 @@ _ALL_WITH_BACKBONE = "any with a backbone"
 
 def print_weights(models: Sequence[ModelSpec], name: str | None, as_json: bool) -> None:
     """Print a line for each of the listed weights, or the details of those with this name."""
-    takers = _find_takers(models, name) if name else _list_takers(models)
+    entries = _find_weights_with_models(models, name) if name else _list_weights_with_models(models)
     if as_json:
-        print(json.dumps({weights.name: _describe(weights, names) for weights, names in takers}, indent=2))
+        print(json.dumps({weights.name: _describe(weights, names) for weights, names in entries}, indent=2))
     elif name:
-        _print_details(*takers[0])
+        _print_details(*entries[0])
     else:
-        _print_table(takers, [model.name for model in models if find_backbone_importer(model)])
+        _print_table(entries, [model.name for model in models if find_backbone_importer(model)])
 
 
-def _list_takers(models: Sequence[ModelSpec]) -> list[tuple[Weights, list[str]]]:
-    """Return the weights that cards list, each with the names of the models that take it."""
-    takers: dict[str, tuple[Weights, list[str]]] = {}
+def _list_weights_with_models(models: Sequence[ModelSpec]) -> list[tuple[Weights, list[str]]]:
+    """Return the weights in the model cards, each with the names of the models that accept it."""
+    entries: dict[str, tuple[Weights, list[str]]] = {}
     for model in models:
         for weights in model.card.weights:
-            takers.setdefault(weights.name, (weights, []))[1].append(model.name)
-    return list(takers.values())
+            entries.setdefault(weights.name, (weights, []))[1].append(model.name)
+    return list(entries.values())
 
 
-def _find_takers(models: Sequence[ModelSpec], name: str) -> list[tuple[Weights, list[str]]]:
-    """Return the same for the weights of one name, which may also be an id that no card lists."""
+def _find_weights_with_models(models: Sequence[ModelSpec], name: str) -> list[tuple[Weights, list[str]]]:
+    """Like `_list_weights_with_models`, for the weights of one name, which may also be a Hub id that no card lists."""
     from medvid.hub.published import find_by_name
 
-    answers = {model.name: weights for model in models if (weights := find_by_name([model], Path(name)))}
-    if not answers:
-        known = [weights.name for weights, _ in _list_takers(models)]
+    weights_by_model = {model.name: weights for model in models if (weights := find_by_name([model], Path(name)))}
+    if not weights_by_model:
+        known_names = [weights.name for weights, _ in _list_weights_with_models(models)]
         raise ConfigError(
-            f"No installed model takes weights called {name!r}.{did_you_mean(name, known)} See: medvid-run plugins "
-            "weights"
+            f"No installed model takes weights called {name!r}.{did_you_mean(name, known_names)} See: medvid-run "
+            "plugins weights"
         )
-    return [(next(iter(answers.values())), list(answers))]
+    return [(next(iter(weights_by_model.values())), list(weights_by_model))]
 
 
 def _describe(weights: Weights, models: list[str]) -> dict[str, Any]:
@@ -66,16 +66,18 @@ def _print_details(weights: Weights, models: list[str]) -> None:
             print(printable(f"  {key:<11}  {value if isinstance(value, str) else ', '.join(value)}"))
 
 
-def _print_table(takers: list[tuple[Weights, list[str]]], with_backbone: list[str]) -> None:
+def _print_table(entries: list[tuple[Weights, list[str]]], backbone_models: list[str]) -> None:
     rows = [("name", "id", "download", "terms", "models")]
-    for weights, models in sorted(takers, key=lambda pair: -len(pair[1])):
-        listed = _ALL_WITH_BACKBONE if models == with_backbone else ", ".join(models)
-        rows.append((weights.name, weights.repository, _describe_download(weights), _shorten_terms(weights), listed))
+    for weights, models in sorted(entries, key=lambda pair: -len(pair[1])):
+        model_names = _ALL_WITH_BACKBONE if models == backbone_models else ", ".join(models)
+        rows.append(
+            (weights.name, weights.repository, _describe_download(weights), _shorten_terms(weights), model_names)
+        )
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         print(printable("  ".join(map(str.ljust, row, widths, strict=True)).rstrip()))
-    if with_backbone:
-        print(f"\nThe models with a backbone also take any timm/NAME: {', '.join(with_backbone)}.")
+    if backbone_models:
+        print(f"\nThe models with a backbone also take any timm/NAME: {', '.join(backbone_models)}.")
     print("For the data, terms, address and checksum of one, type: medvid-run plugins weights NAME")
 
 

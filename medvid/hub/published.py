@@ -1,4 +1,4 @@
-"""What ``--weights`` stands for: published weights by name, downloaded on request, or a file, known by its keys."""
+"""Resolve ``--weights``: published weights by name, downloaded on request, or a file, identified by its keys."""
 
 import os
 import re
@@ -26,23 +26,23 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec, Settings, Weights, resolve
 from medvid_core.weights import downloads, read_state, unwrap_state
 
-LARGE_MB = 120
+MAX_SILENT_DOWNLOAD_MB = 120
 """Larger downloads need the user's consent, as do those of unknown size or with restricted terms."""
 
-LEAST_KEYS = 50
-"""Every listed backbone has more keys."""
+MIN_BACKBONE_KEYS = 50
+"""The state dict of every listed backbone has more keys than this."""
 
 
 @dataclass(frozen=True)
 class Found:
-    """Weights to start from.
+    """A file of initial weights, which may still have to be downloaded.
 
     Attributes:
         path: where the file is, or will be after `fetch`.
         source: the importer that reads it; None for a model file of medvid, or if that is unknown.
         listed: its origin, terms and settings, as far as they are known; None if nothing is.
-        named: whether the user gave the name in the card rather than a file.
-        trained: what the file says of itself, if it is a whole model of this architecture that medvid wrote.
+        named: whether the user gave a name from a model card instead of a file.
+        trained: the model description in the file, if it is a complete medvid model of this architecture.
     """
 
     path: Path
@@ -68,7 +68,7 @@ class Found:
         if self.listed is None or not self.named:
             return self.path
         if not self.present:
-            _ask(self.listed, self.path, agreed)
+            _confirm_download(self.listed, self.path, agreed)
         path = self.path
         if not path.is_file():
             path = _download_once(self.listed, path)
@@ -77,21 +77,23 @@ class Found:
                 f"{path} is not the published file of {self.listed.name}: its checksum is wrong. Delete it and "
                 "try again."
             )
-        checked = "checksum verified" if self.listed.sha256 else "no checksum is known to verify it"
-        Progress().say(f"{self.listed.name} is in {path} ({checked})", "detail" if self.listed.sha256 else "message")
+        checksum_status = "checksum verified" if self.listed.sha256 else "no checksum is known to verify it"
+        Progress().say(
+            f"{self.listed.name} is in {path} ({checksum_status})", "detail" if self.listed.sha256 else "message"
+        )
         return path
 
 
 def _download_once(weights: Weights, path: Path) -> Path:
-    """Download weights to a path, unless another process does so meanwhile, as all those of a job try to.
+    """Download weights to a path, under a lock, since all processes of a job try to at once.
 
-    If nothing can be stored there, as in a container's image, return the file in the Hub's cache if it has one.
+    If the path is not writable, as in a container's image, return the file in the Hub's cache if there is one.
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with ExitStack() as held:
+        with ExitStack() as stack:
             with suppress(NoLocksError):  # at worst, two processes download it
-                held.enter_context(locked(path.with_name(f".{path.name}.lock"), wait=True))
+                stack.enter_context(locked(path.with_name(f".{path.name}.lock"), wait=True))
             if not path.is_file():
                 download(weights, path)
     except OSError as error:
@@ -104,196 +106,243 @@ def _download_once(weights: Weights, path: Path) -> Path:
     return path
 
 
-def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) -> Found:
-    """Find out what ``--weights`` and ``--source`` stand for; nothing is downloaded.
+def find(models: Sequence[ModelSpec], path_or_name: Path, source: str | None = None) -> Found:
+    """Resolve ``--weights`` and ``--source`` to a file and its description. Nothing is downloaded.
 
     Args:
-        models: those whose cards are searched; the first that lists a name counts.
-        given: a file, a run or another folder with a ``model.safetensors``, or a name in one of the cards.
-        source: an importer, or the name in a card of the weights that the file holds; None: judge by its keys.
-            After a colon may follow the part of the file to read.
+        models: the models whose cards are searched. The first that lists a name is used.
+        path_or_name: a file, a run or another folder with a ``model.safetensors``, or a name in one of the cards.
+        source: an importer, or the name in a card of the weights that the file holds; None: infer it from the keys.
+            It may be followed by a colon and the submodule of the file to read.
 
     Raises:
         CheckpointError: there is no such file or name, or the file cannot be read.
         ConfigError: several published files have these keys.
     """
-    kind, _, part = (source or "").partition(":")
-    if part:
-        whole = find(models, given, kind)
-        return replace(whole, source=f"{whole.source or kind}:{part}")
-    listed = index_by_name(weights for model in models for weights in model.card.weights)
-    is_run = (given / MODEL_FILE).is_file() or StoredRun(given).is_run
-    if is_run and given.as_posix() not in listed:
-        given = choose_model_file(given)
-    if not given.is_file():
-        weights = _named(models, listed, given)
+    source_name, _, submodule = (source or "").partition(":")
+    if submodule:
+        whole_file = find(models, path_or_name, source_name)
+        return replace(whole_file, source=f"{whole_file.source or source_name}:{submodule}")
+    listed_weights = index_by_name(weights for model in models for weights in model.card.weights)
+    is_run = (path_or_name / MODEL_FILE).is_file() or StoredRun(path_or_name).is_run
+    if is_run and path_or_name.as_posix() not in listed_weights:
+        path_or_name = choose_model_file(path_or_name)
+    if not path_or_name.is_file():
+        weights = _require_named_weights(models, listed_weights, path_or_name)
         return Found(downloads() / weights.file, weights.source, weights, named=True)
-    if source in listed:
-        return Found(given, listed[source].source, listed[source])
-    if header := checkpoint.peek(given):
-        return _own(models, given, source, header) if models and "model" in header else Found(given, source)
-    if not listed and not any(model.recognises for model in models):
-        return Found(given, source)
-    state = read_state(given)
+    if source in listed_weights:
+        return Found(path_or_name, listed_weights[source].source, listed_weights[source])
+    header = checkpoint.peek(path_or_name)
+    if header:  # medvid wrote this file
+        if models and "model" in header:
+            return _describe_medvid_file(models, path_or_name, source, header)
+        return Found(path_or_name, source)
+    if not listed_weights and not any(model.recognises for model in models):
+        return Found(path_or_name, source)
+    return _identify_checkpoint(models, listed_weights, path_or_name, source)
+
+
+def _identify_checkpoint(
+    models: Sequence[ModelSpec], listed_weights: Mapping[str, Weights], file: Path, source: str | None
+) -> Found:
+    """Match a third-party checkpoint to published weights, by its keys, then its checksum, then its file name."""
+    state = read_state(file)
     state |= unwrap_state(state)
-    alike = [weights for weights in listed.values() if source in (None, weights.source) and _has_keys(state, weights)]
-    alike = list(_first(alike, "file").values())  # several models may list one file
-    digest = sha256(given) if any(weights.sha256 for weights in alike) else ""
-    same = [weights for weights in alike if weights.sha256 and digest.startswith(weights.sha256)]
-    if not same and (other := _recognised(models, given)) and source in (None, other.source):
-        return Found(given, other.source, other)
-    name = re.sub(r"-[0-9a-f]{8}$", "", given.stem) + given.suffix  # some published names end in a hash
-    alike = [weights for weights in same or alike if weights.file == name] or same or alike
-    if not _need_the_same(alike):
+    key_matches = [
+        weights for weights in listed_weights.values() if source in (None, weights.source) and _has_keys(state, weights)
+    ]
+    key_matches = list(_index_by_attribute(key_matches, "file").values())  # several models may list one file
+    digest = sha256(file) if any(weights.sha256 for weights in key_matches) else ""
+    checksum_matches = [weights for weights in key_matches if weights.sha256 and digest.startswith(weights.sha256)]
+    if not checksum_matches:
+        recognised = _recognise_weights(models, file)
+        if recognised and source in (None, recognised.source):
+            return Found(file, recognised.source, recognised)
+    name = re.sub(r"-[0-9a-f]{8}$", "", file.stem) + file.suffix  # some published names end in a hash
+    candidates = checksum_matches or key_matches
+    name_matches = [weights for weights in candidates if weights.file == name]
+    candidates = name_matches or candidates
+    if not _are_interchangeable(candidates):
         raise ConfigError(
-            f"{given} may hold {' or '.join(weights.name for weights in alike)}: their files have the same keys, but "
-            f"their settings or training data differ. Say which, for example: --source {alike[0].name}"
+            f"{file} may hold {' or '.join(weights.name for weights in candidates)}: their files have the same keys, "
+            f"but their settings or training data differ. Say which, for example: --source {candidates[0].name}"
         )
-    if not alike:
-        return Found(given, source, Weights(name=given.name, source=source or "", file=""))
-    match = alike[0]
-    is_published = len(alike) == 1 and (same if match.sha256 else match.file == name)
-    return Found(given, match.source, match if is_published else _describe_lookalike(given, alike))
+    if not candidates:
+        return Found(file, source, Weights(name=file.name, source=source or "", file=""))
+    match = candidates[0]
+    is_verified = bool(checksum_matches) if match.sha256 else match.file == name
+    is_published = len(candidates) == 1 and is_verified
+    return Found(file, match.source, match if is_published else _describe_key_match(file, candidates))
 
 
-def find_backbone(model: ModelSpec, found: Found, given: Settings) -> Found:
+def find_backbone(model: ModelSpec, weights_file: Found, user_settings: Settings) -> Found:
     """Complete the description of a checkpoint that `find` has not recognised, for a model that takes any backbone.
 
     The backbone is the one that the user's settings name, or else a listed one whose keys lie anywhere in the file.
     """
     importer = find_backbone_importer(model)
-    kind, _, part = (found.source or importer).partition(":")
-    is_unknown = found.listed and not (found.named or found.listed.settings or checkpoint.peek(found.path))
-    if not (importer and kind == importer and found.listed and is_unknown):
-        return found
-    if backbone := next((given[key] for key in list_backbone_settings(model) if given.get(key)), None):
-        settings = _list_needs(model, str(backbone))
-        return Found(found.path, found.source or importer, replace(found.listed, source=importer, settings=settings))
-    state = read_state(found.path, part)
+    source_name, _, submodule = (weights_file.source or importer).partition(":")
+    is_unknown = weights_file.listed and not (
+        weights_file.named or weights_file.listed.settings or checkpoint.peek(weights_file.path)
+    )
+    if not (importer and source_name == importer and weights_file.listed and is_unknown):
+        return weights_file
+    if backbone := next((user_settings[key] for key in list_backbone_settings(model) if user_settings.get(key)), None):
+        settings = _list_backbone_requirements(model, str(backbone))
+        return Found(
+            weights_file.path,
+            weights_file.source or importer,
+            replace(weights_file.listed, source=importer, settings=settings),
+        )
+    state = read_state(weights_file.path, submodule)
     modules = [
         {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
-        for prefix in list_prefixes(state, LEAST_KEYS)
+        for prefix in list_prefixes(state, MIN_BACKBONE_KEYS)
     ]
-    alike = [weights for weights in model.card.weights if any(_has_keys(module, weights) for module in modules)]
-    if not (alike and _need_the_same(alike)):
-        return found
-    return Found(found.path, found.source or alike[0].source, _describe_lookalike(found.path, alike))
+    key_matches = [weights for weights in model.card.weights if any(_has_keys(module, weights) for module in modules)]
+    if not (key_matches and _are_interchangeable(key_matches)):
+        return weights_file
+    return Found(
+        weights_file.path,
+        weights_file.source or key_matches[0].source,
+        _describe_key_match(weights_file.path, key_matches),
+    )
 
 
-def _list_needs(model: ModelSpec, backbone: str) -> Settings:
-    """Return what a backbone needs with any weights. The importer adds its usual normalisation."""
+def _list_backbone_requirements(model: ModelSpec, backbone: str) -> Settings:
+    """Return the settings that a timm backbone needs with any weights. The importer adds its default normalisation."""
     try:
-        usual = _recognised([model], Path("timm", backbone))
+        default_weights = _recognise_weights([model], Path("timm", backbone))
     except CheckpointError:  # timm has no weights for it
         return {}
-    left_out = (*list_backbone_settings(model), "clip.mean", "clip.std")
-    return {key: value for key, value in (usual.settings if usual else {}).items() if key not in left_out}
+    excluded_keys = (*list_backbone_settings(model), "clip.mean", "clip.std")
+    return {
+        key: value
+        for key, value in (default_weights.settings if default_weights else {}).items()
+        if key not in excluded_keys
+    }
 
 
-def _need_the_same(alike: Sequence[Weights]) -> bool:
-    """Whether it makes no difference to a run which of these weights a file holds."""
-    get_needs = attrgetter("source", "settings", "datasets")
-    return all(get_needs(weights) == get_needs(alike[0]) for weights in alike)
+def _are_interchangeable(candidates: Sequence[Weights]) -> bool:
+    """Return whether these weights have the same importer, settings and training data sets."""
+    get_requirements = attrgetter("source", "settings", "datasets")
+    return all(get_requirements(weights) == get_requirements(candidates[0]) for weights in candidates)
 
 
-def _describe_lookalike(file: Path, alike: Sequence[Weights]) -> Weights:
-    """Describe a file that has the keys of published weights. Keys do not tell who trained it."""
-    terms = ". ".join(f"Those of {weights.name} (--source {weights.name}) are: {weights.terms}" for weights in alike)
-    name = f"{file.name}, with the keys of {alike[0].name}"
-    return replace(alike[0], name=name, terms=f"unknown. {terms}", trained_on="")
+def _describe_key_match(file: Path, key_matches: Sequence[Weights]) -> Weights:
+    """Describe a file that has the keys of published weights. Its training data and terms remain unknown."""
+    terms = ". ".join(
+        f"Those of {weights.name} (--source {weights.name}) are: {weights.terms}" for weights in key_matches
+    )
+    name = f"{file.name}, with the keys of {key_matches[0].name}"
+    return replace(key_matches[0], name=name, terms=f"unknown. {terms}", trained_on="")
 
 
-def _first(entries: Iterable[Weights], attribute: str) -> dict[str, Weights]:
+def _index_by_attribute(entries: Iterable[Weights], attribute: str) -> dict[str, Weights]:
     """Return the first entry for each value of an attribute."""
-    found: dict[str, Weights] = {}
+    index: dict[str, Weights] = {}
     for weights in entries:
-        found.setdefault(getattr(weights, attribute), weights)
-    return found
+        index.setdefault(getattr(weights, attribute), weights)
+    return index
 
 
-def find_by_name(models: Sequence[ModelSpec], given: Path) -> Weights | None:
-    """Return the weights that a name or a repository stands for, if any; a card's entry goes first, as it is pinned."""
-    listed = index_by_name(weights for model in models for weights in model.card.weights)
-    if weights := listed.get(given.as_posix()):
+def find_by_name(models: Sequence[ModelSpec], name: Path) -> Weights | None:
+    """Return the weights with this name or repository, if any. A card's entry is preferred, since it is pinned."""
+    listed_weights = index_by_name(weights for model in models for weights in model.card.weights)
+    if weights := listed_weights.get(name.as_posix()):
         return weights
-    weights = _recognised(models, given)
-    return weights and listed.get(weights.repository, weights)
+    weights = _recognise_weights(models, name)
+    return weights and listed_weights.get(weights.repository, weights)
 
 
-def _named(models: Sequence[ModelSpec], listed: Mapping[str, Weights], given: Path) -> Weights:
-    """Return what `find_by_name` does.
+def _require_named_weights(models: Sequence[ModelSpec], listed_weights: Mapping[str, Weights], name: Path) -> Weights:
+    """Like `find_by_name`, but raise an error with advice if there are no such weights.
 
     Raises:
         CheckpointError: there are none.
     """
-    if weights := find_by_name(models, given):
+    if weights := find_by_name(models, name):
         return weights
-    if folds := StoredRun(given).runs:
-        raise CheckpointError(f"{given} holds several models. Give one of its runs, such as {quoted(folds[0].path)}.")
-    _refuse_weights_of_others(models, given.as_posix())
-    by_name = ", or see the names in: medvid-run plugins weights" if listed else ""
-    if any(map(find_backbone_importer, models)) and len(given.parts) == 2 and not given.parent.exists():
-        by_name += ". Of the Hugging Face Hub, medvid takes the ids listed there, and any timm/NAME"
-    remedy = for_path(given, did_you_mean(str(given), listed).strip() or f"Check the path{by_name}.")
-    raise CheckpointError(f"The weights file {given} does not exist. {remedy}")
+    if folds := StoredRun(name).runs:
+        raise CheckpointError(f"{name} holds several models. Give one of its runs, such as {quoted(folds[0].path)}.")
+    _reject_weights_of_other_models(models, name.as_posix())
+    name_hint = ", or see the names in: medvid-run plugins weights" if listed_weights else ""
+    if any(map(find_backbone_importer, models)) and len(name.parts) == 2 and not name.parent.exists():
+        name_hint += ". Of the Hugging Face Hub, medvid takes the ids listed there, and any timm/NAME"
+    remedy = for_path(name, did_you_mean(str(name), listed_weights).strip() or f"Check the path{name_hint}.")
+    raise CheckpointError(f"The weights file {name} does not exist. {remedy}")
 
 
-def _refuse_weights_of_others(models: Sequence[ModelSpec], name: str) -> None:
+def _reject_weights_of_other_models(models: Sequence[ModelSpec], name: str) -> None:
     """Raise a `CheckpointError` if only other models take weights of this name."""
-    takers = [
+    accepting_models = [
         model.name
         for model in plugins.registry().specs(ModelSpec)
         if name in index_by_name(model.card.weights) or (find_backbone_importer(model) and name.startswith("timm/"))
     ]
-    if not takers or len(models) != 1:
+    if not accepting_models or len(models) != 1:
         return
-    own = [weights.name for weights in models[0].card.weights]
-    takes = f"It takes {few(own)}" if own else "It lists no published weights"
-    takes += ", and any timm/NAME" if find_backbone_importer(models[0]) else ""
+    listed_names = [weights.name for weights in models[0].card.weights]
+    accepted_text = f"It takes {few(listed_names)}" if listed_names else "It lists no published weights"
+    accepted_text += ", and any timm/NAME" if find_backbone_importer(models[0]) else ""
     raise CheckpointError(
-        f"The model {models[0].name} cannot start from {name}. {takes}; see: medvid-run plugins weights. For {name}, "
-        f"choose one of these models: {', '.join(takers)}."
+        f"The model {models[0].name} cannot start from {name}. {accepted_text}; see: medvid-run plugins weights. For "
+        f"{name}, choose one of these models: {', '.join(accepting_models)}."
     )
 
 
-def _recognised(models: Sequence[ModelSpec], given: Path) -> Weights | None:
-    """Return what the first model that knows a name or file, without listing it, says about it."""
-    answers = (resolve(reference)(given) for reference in dict.fromkeys(m.recognises for m in models) if reference)
-    return next(filter(None, answers), None)
+def _recognise_weights(models: Sequence[ModelSpec], path_or_name: Path) -> Weights | None:
+    """Return the description from the first model whose ``recognises`` function identifies this name or file."""
+    references = dict.fromkeys(model.recognises for model in models)
+    descriptions = (resolve(reference)(path_or_name) for reference in references if reference)
+    return next(filter(None, descriptions), None)
 
 
-def _own(models: Sequence[ModelSpec], file: Path, source: str | None, header: Mapping[str, Any]) -> Found:
-    """Describe a file that medvid wrote: it brings its settings, and the terms of the weights that it started from."""
+def _describe_medvid_file(
+    models: Sequence[ModelSpec], file: Path, source: str | None, header: Mapping[str, Any]
+) -> Found:
+    """Describe a file that medvid wrote, with its settings and the terms of the weights that it started from."""
     info = ModelInfo.from_header(header)
-    theirs = info.spec
-    weights = as_weights(info, theirs, file.name)
-    ours = theirs if theirs in models or models[0].base == info.name else models[0]  # a change follows the weights
-    if "encoder" in ours.importers and "encoder" in theirs.importers:
-        source = source or ("encoder" if ours is not theirs or header.get("kind") != "model" else None)
-    elif ours is not theirs:
+    file_spec = info.spec
+    weights = as_weights(info, file_spec, file.name)
+    # A derived model loads the weights as its base model, and applies its change afterwards.
+    target_spec = file_spec if file_spec in models or models[0].base == info.name else models[0]
+    is_same_model = target_spec is file_spec
+    if "encoder" in target_spec.importers and "encoder" in file_spec.importers:
+        source = source or (None if is_same_model and header.get("kind") == "model" else "encoder")
+    elif not is_same_model:
         return Found(file, source, replace(weights, settings={}))
-    known = {f"model.{item.name}" for item in fields(resolve(ours.config))}
-    known.discard("model.scan_backend")  # it suited the machine that the file was trained on
-    clips = ours.card.weights and ours.inherits_clips
-    settings = {key: v for key, v in weights.settings.items() if key in known or (clips and key.startswith("clip."))}
-    if ours is theirs:  # a file of an earlier release lacks newer settings, and means their defaults
-        defaults = {f"model.{item.name}": item.default for item in fields(resolve(ours.config))}
-        settings |= {key: defaults[key] for key in sorted(known - settings.keys()) if defaults[key] is not MISSING}
-    is_whole = ours is theirs and source is None and "imported" not in header
-    return Found(file, source, replace(weights, settings=settings), trained=info if is_whole else None)
+    config_fields = fields(resolve(target_spec.config))
+    model_keys = {f"model.{field.name}" for field in config_fields}
+    model_keys.discard("model.scan_backend")  # it suited the machine that the file was trained on
+    inherits_clips = target_spec.card.weights and target_spec.inherits_clips
+    settings = {
+        key: value
+        for key, value in weights.settings.items()
+        if key in model_keys or (inherits_clips and key.startswith("clip."))
+    }
+    if is_same_model:  # a file of an earlier release lacks newer settings, which then take their defaults
+        defaults = {f"model.{field.name}": field.default for field in config_fields}
+        settings |= {key: defaults[key] for key in sorted(model_keys - settings.keys()) if defaults[key] is not MISSING}
+    is_complete_model = is_same_model and source is None and "imported" not in header
+    return Found(file, source, replace(weights, settings=settings), trained=info if is_complete_model else None)
 
 
 def _has_keys(state: Mapping[str, Tensor], weights: Weights) -> bool:
-    """Whether a file has the keys that tell these weights from others."""
+    """Return whether a state dict has the keys and shapes that distinguish these weights; a shape of None: absent."""
 
-    def holds(pattern: str, wanted: tuple[int, ...] | None) -> bool:
+    def has_matching_key(pattern: str, leading_shape: tuple[int, ...] | None) -> bool:
         shapes = [tensor.shape for key, tensor in state.items() if re.fullmatch(pattern, key)]
-        return not shapes if wanted is None else any(shape[: len(wanted)] == wanted for shape in shapes)
+        return (
+            not shapes
+            if leading_shape is None
+            else any(shape[: len(leading_shape)] == leading_shape for shape in shapes)
+        )
 
-    return bool(weights.keys) and all(holds(*pair) for pair in weights.keys.items())
+    return bool(weights.keys) and all(has_matching_key(*pair) for pair in weights.keys.items())
 
 
-def _ask(weights: Weights, path: Path, agreed: bool) -> None:
+def _confirm_download(weights: Weights, path: Path, agreed: bool) -> None:
     """Show the terms, and ask before a download that is large or restricted.
 
     Raises:
@@ -303,8 +352,9 @@ def _ask(weights: Weights, path: Path, agreed: bool) -> None:
         remedy = explain_manual_download(weights, path)
         raise CheckpointError(f"medvid cannot download {weights.name} ({weights.terms}). {remedy}")
     size = f"{weights.megabytes:,} MB" if weights.megabytes else "size unknown"
-    print(terms := f"{weights.name}: {weights.address} ({size})\nterms: {weights.terms}", file=sys.stderr)
-    if agreed or (0 < weights.megabytes <= LARGE_MB and not weights.restricted):
+    terms = f"{weights.name}: {weights.address} ({size})\nterms: {weights.terms}"
+    print(terms, file=sys.stderr)
+    if agreed or (0 < weights.megabytes <= MAX_SILENT_DOWNLOAD_MB and not weights.restricted):
         return
     if sys.stdin and sys.stdin.isatty() and "RANK" not in os.environ:
         print("Accept the terms and download? [y/N] ", end="", file=sys.stderr, flush=True)
