@@ -1,1 +1,1 @@
-"""Statistics on arrays. Nothing here knows of runs."""
+"""Statistical methods on plain arrays, independent of runs and their files."""

@@ -1,4 +1,7 @@
-"""How predicted numbers agree with true ones: bias, limits of agreement and slope. Undefined is NaN."""
+"""Agreement between predicted and true numbers: errors, Bland-Altman bias and limits, correlation and slope.
+
+An undefined result is NaN.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -16,20 +19,20 @@ def list_pairs(column: str, rows: Sequence[Mapping[str, float]]) -> Floats:
 
 
 def agreement(column: str, pairs: Floats) -> dict[str, float]:
-    """Return how predicted numbers agree with true ones, in pairs [N,2] (true, predicted), NaN if unknown."""
-    known = ~np.isnan(pairs[:, 0])
-    missed = np.isnan(pairs[known, 1])
-    true, predicted = pairs[known][~missed].T
-    bias, half = bias_and_half_width(predicted, true)
+    """Return the agreement statistics of pairs [N,2] (true, predicted), in which NaN marks an unknown value."""
+    is_labelled = ~np.isnan(pairs[:, 0])
+    is_undefined = np.isnan(pairs[is_labelled, 1])
+    true, predicted = pairs[is_labelled][~is_undefined].T
+    bias, half_width = bias_and_half_width(predicted, true)
     return {
         column: mae(predicted, true),
         f"{column}/bias": bias,
-        f"{column}/lower": bias - half,
-        f"{column}/upper": bias + half,
+        f"{column}/lower": bias - half_width,
+        f"{column}/upper": bias + half_width,
         f"{column}/rmse": rmse(predicted, true),
         f"{column}/correlation": correlation(predicted, true),
         f"{column}/slope": slope(predicted, true),
-        f"{column}/undefined": mean(missed.astype(np.float64)),
+        f"{column}/undefined": mean(is_undefined.astype(np.float64)),
     }
 
 
@@ -45,7 +48,11 @@ def rmse(predicted: Floats, true: Floats) -> float:
 
 def r_squared(predicted: Floats, true: Floats) -> float:
     """Return 1 - SSE / SST: 0 for predicting the mean, negative if worse. Papers often mean `squared_correlation`."""
-    return float(1 - ((predicted - true) ** 2).sum() / ((true - true.mean()) ** 2).sum()) if varies(true) else math.nan
+    if not varies(true):
+        return math.nan
+    residual_sum_of_squares = ((predicted - true) ** 2).sum()
+    total_sum_of_squares = ((true - true.mean()) ** 2).sum()
+    return float(1 - residual_sum_of_squares / total_sum_of_squares)
 
 
 def correlation(predicted: Floats, true: Floats) -> float:
@@ -59,9 +66,13 @@ def squared_correlation(predicted: Floats, true: Floats) -> float:
 
 
 def bias_and_half_width(predicted: Floats, true: Floats) -> tuple[float, float]:
-    """Return the mean of predicted - true [N], and 1.96 SD (n - 1), NaN for fewer than two: the limits of agreement."""
+    """Return the bias (the mean of predicted - true, [N]) and the half-width of the 95 % limits of agreement.
+
+    The half-width is 1.96 sample standard deviations, and NaN for fewer than two values.
+    """
     difference = predicted - true
-    return mean(difference), 1.96 * float(difference.std(ddof=1)) if len(difference) > 1 else math.nan
+    half_width = 1.96 * float(difference.std(ddof=1)) if len(difference) > 1 else math.nan
+    return mean(difference), half_width
 
 
 def slope(predicted: Floats, true: Floats) -> float:
@@ -73,5 +84,5 @@ def slope(predicted: Floats, true: Floats) -> float:
 
 
 def varies(values: Floats) -> bool:
-    """Whether there are two values that differ."""
+    """Return whether at least two of the values differ."""
     return len(values) > 1 and bool((values != values[0]).any())

@@ -1,4 +1,4 @@
-"""Areas under curves and thresholds, of scores and a yes-or-no truth. Undefined is NaN."""
+"""ROC and precision-recall statistics for scores with binary labels. An undefined result is NaN."""
 
 import math
 
@@ -10,10 +10,10 @@ SPECIFICITY = 0.95
 """The specificity at which sensitivity is read off and alarms are raised."""
 
 
-def _undefined(scores: Floats, positive: Bools) -> bool:
-    """Whether one class is missing, or a score is NaN."""
-    found = np.count_nonzero(positive)
-    return found in (0, len(positive)) or bool(np.isnan(scores).any())
+def _is_undefined(scores: Floats, positive: Bools) -> bool:
+    """Return whether one class is missing, or a score is NaN."""
+    num_positive = np.count_nonzero(positive)
+    return num_positive in (0, len(positive)) or bool(np.isnan(scores).any())
 
 
 def auroc(scores: Floats, positive: Bools) -> float:
@@ -28,17 +28,17 @@ def auroc(scores: Floats, positive: Bools) -> float:
     Returns:
         0 to 1; NaN if only one class occurs, or a score is NaN.
     """
-    if _undefined(scores, positive):
+    if _is_undefined(scores, positive):
         return math.nan
     negatives = np.sort(scores[~positive])
     positives = scores[positive]
-    below = negatives.searchsorted(positives, "left").sum()
-    not_above = negatives.searchsorted(positives, "right").sum()
-    return float((below + not_above) / (2 * len(positives) * len(negatives)))
+    num_below = negatives.searchsorted(positives, "left").sum()
+    num_not_above = negatives.searchsorted(positives, "right").sum()
+    return float((num_below + num_not_above) / (2 * len(positives) * len(negatives)))
 
 
 def average_precision(scores: Floats, positive: Bools) -> float:
-    """Return Σ (R_i - R_(i-1)) P_i over falling thresholds i, equal scores forming one (as in scikit-learn).
+    """Return the average precision Σ (R_i - R_(i-1)) P_i over all distinct thresholds i, as in scikit-learn.
 
     Args:
         scores: [N], larger if positive is likelier.
@@ -47,32 +47,36 @@ def average_precision(scores: Floats, positive: Bools) -> float:
     Returns:
         0 to 1; random scores reach the prevalence. NaN if only one class occurs, or a score is NaN.
     """
-    if _undefined(scores, positive):
+    if _is_undefined(scores, positive):
         return math.nan
     order = np.argsort(-scores)
-    falling = scores[order]
-    found = positive[order].cumsum()
-    ends = np.append(np.flatnonzero(falling[1:] != falling[:-1]), len(falling) - 1)
-    hits = found[ends]
-    return float((np.diff(hits, prepend=0) / hits[-1] * hits / (ends + 1)).sum())
+    sorted_scores = scores[order]
+    cumulative_positives = positive[order].cumsum()
+    threshold_indices = np.append(np.flatnonzero(sorted_scores[1:] != sorted_scores[:-1]), len(sorted_scores) - 1)
+    true_positives = cumulative_positives[threshold_indices]
+    recall_steps = np.diff(true_positives, prepend=0) / true_positives[-1]
+    num_predicted_positive = threshold_indices + 1
+    return float((recall_steps * true_positives / num_predicted_positive).sum())
 
 
-def alarm_threshold(normal: Floats) -> float:
-    """Return the lowest score of normal ones with at least the share `SPECIFICITY` of them at or below it.
+def alarm_threshold(normal_scores: Floats) -> float:
+    """Return the lowest of the normal scores that has at least the fraction `SPECIFICITY` of them at or below it.
 
     Anything that scores above it raises an alarm. NaN without scores, or if one is NaN.
     """
-    if not len(normal) or np.isnan(normal).any():
+    if not len(normal_scores) or np.isnan(normal_scores).any():
         return math.nan
-    rank = max(0, math.ceil(SPECIFICITY * len(normal) - 1e-9) - 1)  # 0.95 n may lie a rounding error above an integer
-    return float(np.partition(normal, rank)[rank])
+    rank = max(
+        0, math.ceil(SPECIFICITY * len(normal_scores) - 1e-9) - 1
+    )  # 0.95 n may lie a rounding error above an integer
+    return float(np.partition(normal_scores, rank)[rank])
 
 
-def share_above(scores: Floats, limits: Floats) -> float:
-    """Return the share of scores [N] above their limits [N]; NaN without scores, or if any of either is NaN.
+def share_above(scores: Floats, thresholds: Floats) -> float:
+    """Return the fraction of scores [N] above their thresholds [N]; NaN without scores, or if any value is NaN.
 
-    For positives this is the sensitivity at these limits, for negatives 1 - specificity.
+    For positives this is the sensitivity at these thresholds, and for negatives 1 - specificity.
     """
-    if not len(scores) or np.isnan(scores).any() or np.isnan(limits).any():
+    if not len(scores) or np.isnan(scores).any() or np.isnan(thresholds).any():
         return math.nan
-    return float((scores > limits).mean())
+    return float((scores > thresholds).mean())

@@ -1,4 +1,7 @@
-"""Forecast a number from its earlier values alone. Times are in days."""
+"""Baseline forecasts of a measurement from its earlier values alone. Times are in days.
+
+A *course* is one patient's time series of (time, value) pairs.
+"""
 
 import math
 from collections.abc import Sequence
@@ -14,26 +17,26 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 COVERAGE = 0.9
-"""The share of later measurements that the interval of a forecast is meant to hold."""
+"""The fraction of later measurements that a forecast's prediction interval is meant to contain."""
 
 METHODS = {"carry-forward": "the last value", "trend": "a straight line", "mixed-model": "a linear mixed model"}
 
 SERIES = "series_of_visits"
-"""The key of the metadata that tells a patient's separate series apart, such as two eyes."""
+"""The metadata key that distinguishes a patient's separate series, such as two eyes."""
 
 DAY_S = 86_400.0
 
 
 @dataclass(frozen=True)
 class Forecaster:
-    """The mean of some `METHODS`, as plain data for a model file.
+    """An average of several forecasting `METHODS`, as plain data for a model file.
 
     Attributes:
-        methods: those that are averaged.
-        mixed: the mean line (2 numbers), the spread (4) and the noise (1) of a `MixedModel`; empty if there is none.
-        usual_days: how far ahead the median forecast of the training patients lay.
-        longest_days: how far ahead the furthest one lay.
-        half_width: of the interval, ``usual_days`` ahead; None if there were too few errors to tell.
+        methods: the names of the methods that are averaged.
+        mixed: a `MixedModel`'s fixed effects (2 numbers), covariance (4) and noise (1); empty if there is none.
+        usual_days: the median forecast horizon among the training patients.
+        longest_days: the longest such horizon.
+        half_width: the half-width of the prediction interval at ``usual_days``; None if too few errors were known.
     """
 
     methods: tuple[str, ...]
@@ -44,26 +47,27 @@ class Forecaster:
 
     def forecast(self, course: Course) -> float:
         """Return the value at time 0, given measurements at negative times, the oldest first."""
-        furthest = 2 * course[-1][0] - course[0][0]  # a week's change says little about a year
-        values = {"carry-forward": course[-1][1], "trend": extend_line(course, min(0.0, furthest))}
+        # The trend is extrapolated no further than the span of the course: a week's change says little about a year.
+        max_extrapolation_time = 2 * course[-1][0] - course[0][0]
+        values = {"carry-forward": course[-1][1], "trend": extend_line(course, min(0.0, max_extrapolation_time))}
         if self.mixed:
             model = MixedModel(np.array(self.mixed[:2]), np.reshape(self.mixed[2:6], (2, 2)), self.mixed[6])
-            values["mixed-model"] = model.forecast(_count_from_first(course), -course[0][0])
+            values["mixed-model"] = model.forecast(_start_at_time_zero(course), -course[0][0])
         return float(np.mean([values[method] for method in self.methods]))
 
     def estimate_widening(self, course: Course) -> float:
-        """Return the factor of ``half_width``. Half of the usual variance is taken for noise, and half for drift."""
+        """Return the factor for ``half_width``. Half of the usual variance counts as noise, and half as drift."""
         return math.sqrt((1 + abs(course[-1][0]) / self.usual_days) / 2)
 
 
 def fit_mixed(courses: Sequence[Course]) -> tuple[float, ...]:
     """Return `Forecaster.mixed` for whole series of measurements."""
-    model = fit([_count_from_first(course) for course in courses])
+    model = fit([_start_at_time_zero(course) for course in courses])
     return (*model.mean.tolist(), *model.spread.ravel().tolist(), model.noise) if model else ()
 
 
 def extend_line(course: Course, time: float) -> float:
-    """Return the value at a time on the straight line through all measurements."""
+    """Return the value at a time on the least-squares line through all measurements."""
     times, values = np.array(course).T
     if np.ptp(times) == 0:
         return float(values.mean())
@@ -71,20 +75,20 @@ def extend_line(course: Course, time: float) -> float:
     return float(level + slope * (time - times[-1]))
 
 
-def _count_from_first(course: Course) -> Course:
+def _start_at_time_zero(course: Course) -> Course:
     return [(time - course[0][0], value) for time, value in course]
 
 
 def list_courses(cases: Sequence[Case], name: str) -> list[Course]:
-    """Return the measurements of every series, from the case that knows most of them; its target is the last."""
-    found: dict[tuple[str, str], Course] = {}
+    """Return the course of every series, from the case with the longest history, whose target is the last value."""
+    courses: dict[tuple[str, str], Course] = {}
     for case in cases:
         target = case.targets.get(name)
-        past = case.history.get(name)
+        history = case.history.get(name)
         series = case.group_id, case.metadata.get(SERIES, "")
-        if past and isinstance(target, float) and len(past) >= len(found.get(series, ())):
-            found[series] = (*past, (float(case.visit_time), target))
-    return list(found.values())
+        if history and isinstance(target, float) and len(history) >= len(courses.get(series, ())):
+            courses[series] = (*history, (float(case.visit_time), target))
+    return list(courses.values())
 
 
 def unpack_course(history: Tensor) -> Course:

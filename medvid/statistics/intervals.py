@@ -1,17 +1,17 @@
-"""Intervals and tests for metrics when patients may have several cases each.
+"""Confidence intervals for metrics, clustered by patient.
 
-Cases of one patient are alike, so patients, not cases, are resampled, swapped and counted; treating their cases as
-independent gives intervals that are too narrow and differences that do not exist (`benchmarks/patients.py` shows both,
-and how close the methods here come to 95 and 5 %). Which to use:
+Cases of one patient are correlated, so patients, not cases, are resampled, permuted and counted. Treating the cases as
+independent gives intervals that are too narrow, and spurious differences. `benchmarks/patients.py` shows both, and how
+close the methods here come to 95 % coverage and 5 % false positives. A *group* is a patient. Which method to use:
 
 | metric | interval | is one model better? (`medvid.statistics.permutation`) |
 | --- | --- | --- |
-| mean of values of cases (Dice, accuracy, absolute error) | `mean_interval` | `sign_flip_test` |
-| only of all cases together (AUROC, F1, R²) | `bootstrap` of `by_group` | `swap_test` of `paired` |
-| difference of two models, any metric | the difference of what `resample` gives for each | |
+| mean over cases (Dice, accuracy, absolute error) | `mean_interval` | `sign_flip_test` |
+| defined only on all cases together (AUROC, F1, R²) | `bootstrap` of `by_group` | `swap_test` of `paired` |
+| difference of two models, any metric | the difference of the results of `resample` | |
 
-If all patients score alike, there is no interval; `bound_share` then gives one to a share. All results depend only on
-the arguments and the seed, not on the order of cases and groups.
+If all patients have the same score, there is no interval. For a proportion, `bound_share` then provides one. All
+results depend only on the arguments and the seed, not on the order of cases and groups.
 """
 
 import math
@@ -33,44 +33,48 @@ type Statistic[T] = Callable[[Sequence[T]], Mapping[str, float]]
 
 LEVEL = 0.95
 RESAMPLES = 2000
-MOST_DRAWN = 500
+MAX_BOOTSTRAP_GROUPS = 500
 FEWEST_GROUPS = 20
 """With fewer patients, intervals are marked as rough: at 10, some contain the truth 80 % of the time, not 95 %."""
 FEWEST_ALIKE = 6
-"""A difference that is the same in so many patients has no interval, but passes the sign test at 5 %."""
+"""A difference that is identical in this many patients has no interval, but passes the sign test at 5 %."""
 
 FEW_PATIENTS = "few_patients"
-"""The code of the doubts that an interval or a test rests on too few patients."""
+"""The code of the warning that an interval or a test rests on too few patients."""
 UNDEFINED_HERE = Remark("doubt", "undefined for these cases")
 
-_OF_CASES = ("accuracy", "balanced-accuracy", "precision", "recall", "recall-absent-zero")
-_OF_MASKS = ("specificity", "precision-present", "recall-present", "lesions-found", "empty-frames-marked")
-_OF_FRAMES = ("frame-accuracy", "phase-precision", "phase-recall", "pck")
-_OF_ALARMS = ("events-found", "false-alarm-time", "sensitivity-at-95-specificity")
-SHARES = frozenset((*_OF_CASES, *_OF_MASKS, *_OF_FRAMES, *_OF_ALARMS))
+_CASE_PROPORTIONS = ("accuracy", "balanced-accuracy", "precision", "recall", "recall-absent-zero")
+_MASK_PROPORTIONS = ("specificity", "precision-present", "recall-present", "lesions-found", "empty-frames-marked")
+_FRAME_PROPORTIONS = ("frame-accuracy", "phase-precision", "phase-recall", "pck")
+_ALARM_PROPORTIONS = ("events-found", "false-alarm-time", "sensitivity-at-95-specificity")
+SHARES = frozenset((*_CASE_PROPORTIONS, *_MASK_PROPORTIONS, *_FRAME_PROPORTIONS, *_ALARM_PROPORTIONS))
 
 
-class Identified(Protocol):
-    """A case that knows its patient."""
+class PatientCase(Protocol):
+    """Any object with a case id and a patient id."""
 
     @property
     def case_id(self) -> str:
-        """The case."""
+        """The id of the case."""
 
     @property
     def group_id(self) -> str:
-        """Its patient."""
+        """The id of its patient."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Estimate:
-    """A number that is estimated from some patients, with the reasons not to trust it."""
+    """Base class of statistical estimates.
+
+    Attributes:
+        doubts: warnings that the estimate is unreliable, for example because there are too few patients.
+    """
 
     doubts: tuple[Remark, ...] = ()
 
     @property
     def note(self) -> str:
-        """The doubts as one text."""
+        """The warnings as one text."""
         return "; ".join(map(str, self.doubts))
 
     def to_dict(self) -> dict[str, Any]:
@@ -89,7 +93,7 @@ class Interval(Estimate):
         level: the confidence, 0.95 for 95 %.
         groups: number of patients.
         method: how the interval was computed.
-        undefined: share of the resamples in which the metric was undefined; these resamples are left out.
+        undefined: fraction of the resamples in which the metric was undefined; these resamples are excluded.
     """
 
     value: float
@@ -101,58 +105,68 @@ class Interval(Estimate):
     undefined: float = 0.0
 
 
-def by_group[C: Identified](cases: Sequence[C]) -> dict[str, list[C]]:
+def by_group[C: PatientCase](cases: Sequence[C]) -> dict[str, list[C]]:
     """Return the cases of every patient, in the order of their ids."""
-    found: dict[str, list[C]] = {}
+    groups: dict[str, list[C]] = {}
     for case in sorted(cases, key=lambda case: (case.group_id, case.case_id)):
-        found.setdefault(case.group_id, []).append(case)
-    return found
+        groups.setdefault(case.group_id, []).append(case)
+    return groups
 
 
-def paired[C: Identified](first: Sequence[C], second: Sequence[C]) -> dict[str, list[tuple[C, C]]]:
+def paired[C: PatientCase](first: Sequence[C], second: Sequence[C]) -> dict[str, list[tuple[C, C]]]:
     """Return, by patient, the results of two models on the same cases.
 
     Raises:
         DataError: they were not scored on the same cases of the same patients, or a case occurs twice.
     """
-    theirs = {case.case_id: case for case in second}
-    if len(theirs) < len(second) or len({case.case_id for case in first}) < len(first):
+    second_by_id = {case.case_id: case for case in second}
+    first_ids = {case.case_id for case in first}
+    if len(second_by_id) < len(second) or len(first_ids) < len(first):
         raise DataError("A case occurs twice among those of one model; case ids must be unique to be compared.")
-    if lonely := sorted(theirs.keys() ^ {case.case_id for case in first}):
+    unmatched_ids = sorted(second_by_id.keys() ^ first_ids)
+    if unmatched_ids:
         raise DataError(
-            f"The models were scored on different cases: {len(lonely)} of one are missing from the other, the first is "
-            f"{lonely[0]!r}. Evaluate both on the same split."
+            f"The models were scored on different cases: {len(unmatched_ids)} of one are missing from the other, the "
+            f"first is {unmatched_ids[0]!r}. Evaluate both on the same split."
         )
-    there: dict[str, str] = {}  # another key gives the same patients other pseudonyms
-    back: dict[str, str] = {}
+    # Another pseudonymisation key gives the same patients other ids, so pseudonyms need only correspond one to one.
+    first_to_second: dict[str, str] = {}
+    second_to_first: dict[str, str] = {}
     for case in first:
-        mine = case.group_id
-        other = theirs[case.case_id].group_id
-        one_to_one = (there.setdefault(mine, other), back.setdefault(other, mine)) == (other, mine)
-        if not one_to_one or (mine != other and not (is_pseudonym(mine) and is_pseudonym(other))):
+        first_patient = case.group_id
+        second_patient = second_by_id[case.case_id].group_id
+        expected_second = first_to_second.setdefault(first_patient, second_patient)
+        expected_first = second_to_first.setdefault(second_patient, first_patient)
+        is_one_to_one = expected_second == second_patient and expected_first == first_patient
+        may_be_same = first_patient == second_patient or (is_pseudonym(first_patient) and is_pseudonym(second_patient))
+        if not (is_one_to_one and may_be_same):
             raise DataError(
-                f"Case {case.case_id!r} is of patient {case.group_id!r} for one model and of "
-                f"{theirs[case.case_id].group_id!r} for the other. Evaluate both on the same data."
+                f"Case {case.case_id!r} is of patient {first_patient!r} for one model and of "
+                f"{second_patient!r} for the other. Evaluate both on the same data."
             )
-    return {group: [(case, theirs[case.case_id]) for case in cases] for group, cases in by_group(first).items()}
+    return {group: [(case, second_by_id[case.case_id]) for case in cases] for group, cases in by_group(first).items()}
 
 
 @dataclass(frozen=True)
 class Resampled:
-    """A value for several sets of patients; NaN where it is undefined.
+    """A statistic with its bootstrap and jackknife replicates; NaN where it is undefined.
 
     Attributes:
-        value: for all patients.
-        drawn: for patients drawn with repetition, [resamples].
-        without: for all patients but one, [patients].
+        value: the statistic of all patients.
+        bootstrap_values: its value for each resample of patients with replacement, [resamples].
+        jackknife_values: its value with each patient held out in turn, [patients].
     """
 
     value: float
-    drawn: Floats
-    without: Floats
+    bootstrap_values: Floats
+    jackknife_values: Floats
 
     def __sub__(self, other: Resampled) -> Resampled:
-        return Resampled(self.value - other.value, self.drawn - other.drawn, self.without - other.without)
+        return Resampled(
+            self.value - other.value,
+            self.bootstrap_values - other.bootstrap_values,
+            self.jackknife_values - other.jackknife_values,
+        )
 
     def estimate_interval(self) -> Interval:
         """Return the BCa interval (Efron, JASA 1987).
@@ -161,51 +175,58 @@ class Resampled:
         They are read off at √(G/(G-1)) times Student's quantile instead of the normal quantile, because plain
         percentiles are too narrow for few patients G (Hesterberg, The American Statistician 2015).
         """
-        groups = len(self.without)
-        defined = self.drawn[~np.isnan(self.drawn)]
-        bare = Interval(value=self.value, groups=groups, method="BCa bootstrap")
-        if groups == 1:
-            return replace(bare, doubts=(doubt_few_patients("one patient, nothing to resample"),))
-        if math.isnan(self.value) or not len(defined):
-            return replace(bare, doubts=(UNDEFINED_HERE,))
+        num_groups = len(self.jackknife_values)
+        defined_replicates = self.bootstrap_values[~np.isnan(self.bootstrap_values)]
+        point_estimate = Interval(value=self.value, groups=num_groups, method="BCa bootstrap")
+        if num_groups == 1:
+            return replace(point_estimate, doubts=(doubt_few_patients("one patient, nothing to resample"),))
+        if math.isnan(self.value) or not len(defined_replicates):
+            return replace(point_estimate, doubts=(UNDEFINED_HERE,))
+        jackknife_values = self.jackknife_values[~np.isnan(self.jackknife_values)]
         low, high = np.quantile(
-            defined, _bca_levels(self.value, defined, self.without[~np.isnan(self.without)], groups)
+            defined_replicates, _compute_bca_levels(self.value, defined_replicates, jackknife_values, num_groups)
         )
         if not has_width(low, high):
-            return bare
-        undefined = 1 - len(defined) / len(self.drawn)
-        doubts = _doubt_width(groups)
-        if undefined > 0.05:
-            doubts += (Remark("doubt", f"undefined in {undefined:.0%} of the resamples"),)
-        return replace(bare, low=float(low), high=float(high), undefined=undefined, doubts=doubts)
+            return point_estimate
+        undefined_fraction = 1 - len(defined_replicates) / len(self.bootstrap_values)
+        doubts = _doubt_width(num_groups)
+        if undefined_fraction > 0.05:
+            doubts += (Remark("doubt", f"undefined in {undefined_fraction:.0%} of the resamples"),)
+        return replace(point_estimate, low=float(low), high=float(high), undefined=undefined_fraction, doubts=doubts)
 
 
 def resample[T](
     groups: Sequence[Sequence[T]], statistic: Statistic[T], resamples: int, seed: int = 0
 ) -> dict[str, Resampled]:
-    """Draw patients with all their cases. The same seed draws the same patients for two models.
+    """Compute a statistic on bootstrap and jackknife samples of patients. One seed gives two models the same samples.
 
     Raises:
         DataError: there are no patients.
     """
-    count = len(groups)
-    if not count:
+    num_groups = len(groups)
+    if not num_groups:
         raise DataError("There are no cases to resample.")
 
-    def of(chosen: Sequence[int]) -> Mapping[str, float]:
-        return statistic([case for number in chosen for case in groups[number]]) if chosen else {}
+    def evaluate(group_indices: Sequence[int]) -> Mapping[str, float]:
+        return statistic([case for index in group_indices for case in groups[index]]) if group_indices else {}
 
-    drawn = [of(chosen) for chosen in draw_groups(count, resamples if count > 1 else 0, seed).tolist()]
-    without = [of([i for i in range(count) if i != left_out]) for left_out in range(count)]
-    return {name: Resampled(v, column(drawn, name), column(without, name)) for name, v in of(range(count)).items()}
+    samples = draw_groups(num_groups, resamples if num_groups > 1 else 0, seed).tolist()
+    bootstrap_rows = [evaluate(sample) for sample in samples]
+    jackknife_rows = [
+        evaluate([index for index in range(num_groups) if index != held_out]) for held_out in range(num_groups)
+    ]
+    return {
+        name: Resampled(value, extract_column(bootstrap_rows, name), extract_column(jackknife_rows, name))
+        for name, value in evaluate(range(num_groups)).items()
+    }
 
 
 def bootstrap[T](
     cases_by_group: Mapping[str, Sequence[T]], statistic: Statistic[T], resamples: int = RESAMPLES, seed: int = 0
 ) -> dict[str, Interval]:
     """Return an interval for every value of a statistic, given the cases of every patient."""
-    found = resample([cases_by_group[name] for name in sorted(cases_by_group)], statistic, resamples, seed)
-    return {name: values.estimate_interval() for name, values in found.items()}
+    distributions = resample([cases_by_group[name] for name in sorted(cases_by_group)], statistic, resamples, seed)
+    return {name: values.estimate_interval() for name, values in distributions.items()}
 
 
 def bootstrap_places(
@@ -213,69 +234,71 @@ def bootstrap_places(
 ) -> dict[str, Interval]:
     """Return the `bootstrap` of a statistic of case indices; ``patients`` [N] names the patient of each case.
 
-    The same patients give the same draws. More than `MOST_DRAWN` are drawn in that many random bundles, which are as
-    independent as patients are: leaving out each patient in turn would take quadratic time.
+    The same patients give the same resamples. More than `MAX_BOOTSTRAP_GROUPS` patients are pooled into that many
+    random groups, which are as independent as patients are. A jackknife over all patients would take quadratic time.
     """
-    names, numbers = np.unique(np.asarray(patients), return_inverse=True)
-    bundles = np.random.default_rng(0).permutation(len(names))[numbers] % MOST_DRAWN
-    places = {str(bundle): [np.flatnonzero(bundles == bundle)] for bundle in np.unique(bundles)}
-    found = bootstrap(places, lambda drawn: statistic(np.concatenate(drawn)), resamples)
-    return {name: replace(interval, groups=len(names)) for name, interval in found.items()}
+    patient_ids, patient_indices = np.unique(np.asarray(patients), return_inverse=True)
+    group_of_case = np.random.default_rng(0).permutation(len(patient_ids))[patient_indices] % MAX_BOOTSTRAP_GROUPS
+    indices_by_group = {str(group): [np.flatnonzero(group_of_case == group)] for group in np.unique(group_of_case)}
+    intervals = bootstrap(indices_by_group, lambda index_arrays: statistic(np.concatenate(index_arrays)), resamples)
+    return {name: replace(interval, groups=len(patient_ids)) for name, interval in intervals.items()}
 
 
-def draw_groups(count: int, resamples: int, seed: int) -> npt.NDArray[np.int64]:
-    """Return the groups (of ``count``) in each resample, with repetition, [resamples,count]."""
-    return np.random.default_rng(seed).integers(0, count, (resamples, count))
+def draw_groups(num_groups: int, resamples: int, seed: int) -> npt.NDArray[np.int64]:
+    """Return the group indices of each resample, sampled with replacement, [resamples,num_groups]."""
+    return np.random.default_rng(seed).integers(0, num_groups, (resamples, num_groups))
 
 
-def column(rows: Sequence[Mapping[str, float]], name: str) -> Floats:
+def extract_column(rows: Sequence[Mapping[str, float]], name: str) -> Floats:
     """Return one value from every row; NaN if a row lacks it."""
     return np.array([row.get(name, math.nan) for row in rows], dtype=np.float64)
 
 
 def doubt_few_patients(reason: str) -> Remark:
-    """Return a doubt with the code `FEW_PATIENTS`."""
+    """Return a warning with the code `FEW_PATIENTS`."""
     return Remark("doubt", f"n too small: {reason}", code=FEW_PATIENTS)
 
 
 def has_width(low: float, high: float) -> bool:
-    """Whether two ends are known, and differ by more than rounding."""
+    """Return whether both ends of an interval are known, and differ by more than rounding."""
     return high > low and not math.isclose(low, high, abs_tol=1e-12)
 
 
-def find_wilson_ends(share: float, count: int) -> tuple[float, float]:
-    """Return Wilson's interval (JASA 1927) for a share of ``count`` independent trials. It holds at 0 and 1 too."""
-    weight = float(special.ndtri((1 + LEVEL) / 2)) ** 2 / count
-    half = math.sqrt(weight * share * (1 - share) + weight**2 / 4)
-    return (share + weight / 2 - half) / (1 + weight), 1 - (1 - share + weight / 2 - half) / (1 + weight)
+def find_wilson_ends(proportion: float, num_trials: int) -> tuple[float, float]:
+    """Return Wilson's score interval (JASA 1927) for a proportion of independent trials. It holds at 0 and 1 too."""
+    weight = float(special.ndtri((1 + LEVEL) / 2)) ** 2 / num_trials
+    half_width = math.sqrt(weight * proportion * (1 - proportion) + weight**2 / 4)
+    low = (proportion + weight / 2 - half_width) / (1 + weight)
+    high = 1 - (1 - proportion + weight / 2 - half_width) / (1 + weight)
+    return low, high
 
 
 def bound_share(interval: Interval, patients: int) -> Interval:
-    """Give Wilson's interval to a share in which all score alike. ``patients`` are those who count for the share."""
+    """Give Wilson's interval to a proportion that has no interval, because all of its ``patients`` score the same."""
     if not patients or interval.groups < 2 or not 0 <= interval.value <= 1 or not math.isnan(interval.low):
         return interval
     low, high = find_wilson_ends(interval.value, patients)
     return replace(interval, low=low, high=high, groups=patients, method="Wilson's interval over patients")
 
 
-def _bca_levels(value: float, drawn: Floats, without: Floats, groups: int) -> Floats:
-    """Return the two shares of the resampled values between which the interval lies."""
-    below = (np.mean(drawn < value) + np.mean(drawn <= value)) / 2
-    bias = special.ndtri(np.clip(below, 1 / len(drawn), 1 - 1 / len(drawn)))
-    deviations = without.mean() - without if len(without) else np.zeros(1)
-    spread = (deviations**2).sum()
-    acceleration = (deviations**3).sum() / (6 * spread**1.5) if spread > 0 else 0.0
-    half = math.sqrt(groups / (groups - 1)) * special.stdtrit(groups - 1, (1 + LEVEL) / 2)
-    z = bias + np.array([-half, half])
-    # the pole is reached only with few patients; from there on, the end is the most extreme resample
-    shrunk = np.maximum(1 - acceleration * z, 1e-9)
-    levels: Floats = special.ndtr(bias + z / shrunk)
+def _compute_bca_levels(value: float, bootstrap_values: Floats, jackknife_values: Floats, num_groups: int) -> Floats:
+    """Return the two quantile levels of the bootstrap distribution at which the BCa interval ends."""
+    fraction_below = (np.mean(bootstrap_values < value) + np.mean(bootstrap_values <= value)) / 2
+    bias = special.ndtri(np.clip(fraction_below, 1 / len(bootstrap_values), 1 - 1 / len(bootstrap_values)))
+    deviations = jackknife_values.mean() - jackknife_values if len(jackknife_values) else np.zeros(1)
+    sum_of_squares = (deviations**2).sum()
+    acceleration = (deviations**3).sum() / (6 * sum_of_squares**1.5) if sum_of_squares > 0 else 0.0
+    quantile = math.sqrt(num_groups / (num_groups - 1)) * special.stdtrit(num_groups - 1, (1 + LEVEL) / 2)
+    z = bias + np.array([-quantile, quantile])
+    # The denominator reaches 0 only with few patients. From there on, the end is the most extreme resample.
+    denominator = np.maximum(1 - acceleration * z, 1e-9)
+    levels: Floats = special.ndtr(bias + z / denominator)
     return levels
 
 
-def _doubt_width(groups: int) -> tuple[Remark, ...]:
-    reason = f"{groups} patients; with fewer than {FEWEST_GROUPS} intervals tend to be too narrow"
-    return (doubt_few_patients(reason),) if groups < FEWEST_GROUPS else ()
+def _doubt_width(num_groups: int) -> tuple[Remark, ...]:
+    reason = f"{num_groups} patients; with fewer than {FEWEST_GROUPS} intervals tend to be too narrow"
+    return (doubt_few_patients(reason),) if num_groups < FEWEST_GROUPS else ()
 
 
 def mean_interval(values_by_group: Mapping[str, Sequence[float]]) -> Interval:
@@ -287,27 +310,27 @@ def mean_interval(values_by_group: Mapping[str, Sequence[float]]) -> Interval:
     clipped to the range of a metric, 0 to 1: see `bounds_of`.
 
     Args:
-        values_by_group: the values of each patient's cases; NaN is left out.
+        values_by_group: the values of each patient's cases; NaN is ignored.
 
     Raises:
         DataError: there are no values.
     """
-    kept = defined_values(values_by_group)
-    if not kept:
+    group_values = defined_values(values_by_group)
+    if not group_values:
         raise DataError("There are no values to take the mean of: all are undefined.")
-    sums = np.array([sum(values) for values in kept])
-    counts = np.array([len(values) for values in kept])
-    groups = len(kept)
+    sums = np.array([sum(values) for values in group_values])
+    counts = np.array([len(values) for values in group_values])
+    num_groups = len(group_values)
     mean = float(sums.sum() / counts.sum())
-    bare = Interval(value=mean, groups=groups, method="t-interval over patients")
-    if groups == 1:
-        return replace(bare, doubts=(doubt_few_patients("one patient, nothing to compare with"),))
+    point_estimate = Interval(value=mean, groups=num_groups, method="t-interval over patients")
+    if num_groups == 1:
+        return replace(point_estimate, doubts=(doubt_few_patients("one patient, nothing to compare with"),))
     residual = sums - mean * counts
-    error = math.sqrt(groups / (groups - 1) * (residual**2).sum()) / counts.sum()
-    half = float(special.stdtrit(groups - 1, (1 + LEVEL) / 2)) * error
-    if not has_width(mean - half, mean + half):
-        return bare
-    return replace(bare, low=mean - half, high=mean + half, doubts=_doubt_width(groups))
+    standard_error = math.sqrt(num_groups / (num_groups - 1) * (residual**2).sum()) / counts.sum()
+    half_width = float(special.stdtrit(num_groups - 1, (1 + LEVEL) / 2)) * standard_error
+    if not has_width(mean - half_width, mean + half_width):
+        return point_estimate
+    return replace(point_estimate, low=mean - half_width, high=mean + half_width, doubts=_doubt_width(num_groups))
 
 
 def deviation(values: Sequence[float]) -> float:
@@ -315,18 +338,19 @@ def deviation(values: Sequence[float]) -> float:
     return float(np.std(values, ddof=1)) if len(values) > 1 else math.nan
 
 
-def bounds_of(values: Iterable[float], share: bool) -> tuple[float, float]:
+def bounds_of(values: Iterable[float], is_proportion: bool) -> tuple[float, float]:
     """Return the lowest and highest possible mean of such values: displayed intervals are clipped there.
 
-    Non-negative values have a mean of at least 0; values of a ``share``, which all lie in [0, 1], a mean of at most 1.
+    Non-negative values have a mean of at least 0. Proportions, which all lie in [0, 1], have a mean of at most 1.
 
     Args:
-        values: of cases; NaN is left out.
-        share: whether the best value of the metric is 1.
+        values: the values of the cases; NaN is ignored.
+        is_proportion: whether the best value of the metric is 1.
     """
-    known = [value for value in values if not math.isnan(value)]
-    low = 0.0 if min(known, default=0.0) >= 0 else -math.inf
-    return low, 1.0 if share and low == 0 and max(known, default=0.0) <= 1 else math.inf
+    known_values = [value for value in values if not math.isnan(value)]
+    low = 0.0 if min(known_values, default=0.0) >= 0 else -math.inf
+    high = 1.0 if is_proportion and low == 0 and max(known_values, default=0.0) <= 1 else math.inf
+    return low, high
 
 
 def cut(interval: Interval, bounds: tuple[float, float]) -> Interval:
@@ -337,5 +361,5 @@ def cut(interval: Interval, bounds: tuple[float, float]) -> Interval:
 
 def defined_values(values_by_group: Mapping[str, Sequence[float]]) -> list[list[float]]:
     """Return the values of each patient with any value other than NaN, in the order of their ids."""
-    kept = ([v for v in values_by_group[name] if not math.isnan(v)] for name in sorted(values_by_group))
-    return [values for values in kept if values]
+    groups = ([value for value in values_by_group[name] if not math.isnan(value)] for name in sorted(values_by_group))
+    return [values for values in groups if values]

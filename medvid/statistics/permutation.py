@@ -1,8 +1,8 @@
-"""Whether two models differ by more than chance: permutation tests over patients.
+"""Paired permutation tests of the difference between two models, clustered by patient.
 
 If two models are equivalent, their predictions for a patient could be exchanged. The observed difference is compared
-with those after such exchanges, always of all cases of a patient, because these are alike. For the choice of a test for
-a metric see `medvid.statistics.intervals`. P-values of several tests go through `holm`.
+with those after such exchanges. All cases of a patient are exchanged together, because they are correlated. For the
+choice of a test, see `medvid.statistics.intervals`. Correct the p-values of several tests with `holm`.
 """
 
 import math
@@ -17,21 +17,21 @@ from medvid.statistics.intervals import (
     UNDEFINED_HERE,
     Estimate,
     Statistic,
-    column,
     defined_values,
     doubt_few_patients,
+    extract_column,
 )
 from medvid_core.arrays import Floats
 from medvid_core.remarks import Remark
 
 SIGNIFICANT = 0.05
-ROUNDING = 1e-9
+ROUNDING_TOLERANCE = 1e-9
 """Differences this much smaller than the largest count as zero: sums in another order differ in the last digits."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class PermutationTest(Estimate):
-    """Whether two models differ by more than chance. Its doubts say why it could not have found anything.
+    """The result of a permutation test. Its warnings explain why it may have had too little power.
 
     Attributes:
         difference: first minus second, over all cases.
@@ -58,21 +58,22 @@ def sign_flip_test(
     """Test whether the mean difference of two models over cases is zero, for metrics that are means over cases.
 
     If the models are equivalent, each patient's differences might as well have had the opposite sign. The mean is
-    compared with those for other signs, drawn by patient: all combinations if there are at most ``permutations``, else
-    that many at random, with p = (1 + as extreme) / (1 + drawn) (Phipson & Smyth, 2010), which is never too small.
+    compared with those for other signs, chosen per patient: all combinations if there are at most ``permutations``.
+    Otherwise that many are sampled, and p = (1 + as extreme) / (1 + sampled), which is never too small (Phipson &
+    Smyth, 2010).
 
     Args:
-        differences_by_group: first minus second model, for each case of a patient; NaN is left out.
-        permutations: number to draw.
-        seed: of the draws.
+        differences_by_group: first minus second model, for each case of a patient; NaN is ignored.
+        permutations: the number of permutations to sample.
+        seed: the random seed.
     """
-    kept = defined_values(differences_by_group)
-    if not kept:
+    group_values = defined_values(differences_by_group)
+    if not group_values:
         return permutation_result(math.nan, np.zeros(0), 0, 0, exact=False)
-    sums = np.array([math.fsum(values) for values in kept]) / sum(map(len, kept))
-    flipped = sums[np.abs(sums) > ROUNDING * np.abs(sums).max()]
-    signs, exact = sign_patterns(len(flipped), permutations, seed)
-    return permutation_result(float(sums.sum()), signs @ flipped, len(sums), len(flipped), exact)
+    sums = np.array([math.fsum(values) for values in group_values]) / sum(map(len, group_values))
+    nonzero_sums = sums[np.abs(sums) > ROUNDING_TOLERANCE * np.abs(sums).max()]
+    signs, exact = sign_patterns(len(nonzero_sums), permutations, seed)
+    return permutation_result(float(sums.sum()), signs @ nonzero_sums, len(sums), len(nonzero_sums), exact)
 
 
 def swap_test[T](
@@ -89,39 +90,47 @@ def swap_test[T](
     Args:
         pairs_by_group: the result of `paired`.
         statistic: function of the cases of one model; called twice for each permutation and each patient.
-        permutations: number to draw.
-        seed: of the draws.
+        permutations: the number of permutations to sample.
+        seed: the random seed.
 
     Returns:
         One test for each value of the statistic.
     """
+    # For each patient: the cases as the first model predicted them, and as the second did.
     groups = [[list(side) for side in zip(*pairs_by_group[name], strict=True)] for name in sorted(pairs_by_group)]
     signs, exact = sign_patterns(len(groups), permutations, seed)
-    alone = 1 - 2 * np.eye(len(groups), dtype=np.int8)
+    single_swap_signs = 1 - 2 * np.eye(len(groups), dtype=np.int8)
 
-    def of(row: Sequence[int]) -> dict[str, float]:
-        chosen = list(zip(row, groups, strict=True))
-        one = statistic([case for sign, sides in chosen for case in sides[sign < 0]])
-        other = statistic([case for sign, sides in chosen for case in sides[sign > 0]])
-        return {name: one[name] - other[name] for name in one}
+    def compute_differences(group_signs: Sequence[int]) -> dict[str, float]:
+        """Return first minus second model, after swapping their predictions for each patient whose sign is -1."""
+        first_cases: list[T] = []
+        second_cases: list[T] = []
+        for sign, (first, second) in zip(group_signs, groups, strict=True):
+            first_cases += first if sign > 0 else second
+            second_cases += second if sign > 0 else first
+        first_values = statistic(first_cases)
+        second_values = statistic(second_cases)
+        return {name: first_values[name] - second_values[name] for name in first_values}
 
-    actual = of([1] * len(groups))
-    permuted = [of(row) for row in signs.tolist()]
-    swapped = [of(row) for row in alone.tolist()]
-    found = {}
-    for name, value in actual.items():
-        discordant = int(np.sum(~np.isclose(column(swapped, name), value, rtol=0, atol=ROUNDING)))
-        found[name] = permutation_result(value, column(permuted, name), len(groups), discordant, exact)
-    return found
+    observed = compute_differences([1] * len(groups))
+    permuted = [compute_differences(row) for row in signs.tolist()]
+    single_swaps = [compute_differences(row) for row in single_swap_signs.tolist()]
+    tests = {}
+    for name, value in observed.items():
+        discordant = int(
+            np.sum(~np.isclose(extract_column(single_swaps, name), value, rtol=0, atol=ROUNDING_TOLERANCE))
+        )
+        tests[name] = permutation_result(value, extract_column(permuted, name), len(groups), discordant, exact)
+    return tests
 
 
-def sign_patterns(count: int, permutations: int, seed: int) -> tuple[npt.NDArray[np.int8], bool]:
-    """Return signs, 1 or -1, of ``count`` groups, [P,count], and whether these are all combinations."""
-    if 2**count <= permutations:
-        bits = np.arange(2**count)[:, None] >> np.arange(count) & 1
+def sign_patterns(num_groups: int, permutations: int, seed: int) -> tuple[npt.NDArray[np.int8], bool]:
+    """Return signs, 1 or -1, of ``num_groups`` groups, [P,count], and whether these are all combinations."""
+    if 2**num_groups <= permutations:
+        bits = np.arange(2**num_groups)[:, None] >> np.arange(num_groups) & 1
         return (1 - 2 * bits).astype(np.int8), True
-    drawn = np.random.default_rng(seed).integers(0, 2, (permutations, count), dtype=np.int8)
-    return 1 - 2 * drawn, False
+    random_bits = np.random.default_rng(seed).integers(0, 2, (permutations, num_groups), dtype=np.int8)
+    return 1 - 2 * random_bits, False
 
 
 def permutation_result(value: float, permuted: Floats, groups: int, discordant: int, exact: bool) -> PermutationTest:
@@ -134,18 +143,20 @@ def permutation_result(value: float, permuted: Floats, groups: int, discordant: 
         discordant: number of patients for whom the models differ.
         exact: whether there are no other permutations.
     """
-    least = min(1.0, max(2.0 ** (1 - discordant), 0.0 if exact else 1 / (1 + len(permuted))))
-    least_extreme = abs(value) - ROUNDING * np.nanmax(np.abs(permuted), initial=0)
-    extreme = int(np.sum(~(np.abs(permuted) < least_extreme)))
+    sampling_floor = 0.0 if exact else 1 / (1 + len(permuted))
+    min_p_value = min(1.0, max(2.0 ** (1 - discordant), sampling_floor))
+    extreme_threshold = abs(value) - ROUNDING_TOLERANCE * np.nanmax(np.abs(permuted), initial=0)
+    num_extreme = int(np.sum(~(np.abs(permuted) < extreme_threshold)))
+    pseudo_count = 0 if exact else 1  # a random sample of permutations may lack the observed one
     return PermutationTest(
         difference=value,
-        p_value=math.nan if math.isnan(value) else (extreme + (not exact)) / (len(permuted) + (not exact)),
+        p_value=math.nan if math.isnan(value) else (num_extreme + pseudo_count) / (len(permuted) + pseudo_count),
         groups=groups,
         discordant=discordant,
-        least_p=least,
+        least_p=min_p_value,
         permutations=len(permuted),
         exact=exact,
-        doubts=(UNDEFINED_HERE,) if math.isnan(value) else _doubt_power(discordant, least),
+        doubts=(UNDEFINED_HERE,) if math.isnan(value) else _doubt_power(discordant, min_p_value),
     )
 
 
@@ -164,8 +175,8 @@ def holm(p_values: Mapping[str, float]) -> dict[str, float]:
     """
     ranked = sorted((p, name) for name, p in p_values.items() if not math.isnan(p))
     adjusted = dict(p_values)
-    running = 0.0
-    for number, (p, name) in enumerate(ranked):
-        running = max(running, min(1.0, (len(ranked) - number) * p))
-        adjusted[name] = running
+    running_max = 0.0
+    for rank, (p, name) in enumerate(ranked):
+        running_max = max(running_max, min(1.0, (len(ranked) - rank) * p))
+        adjusted[name] = running_max
     return adjusted

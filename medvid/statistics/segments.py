@@ -1,4 +1,4 @@
-"""Segments: the stretches of a sequence in which the class stays the same."""
+"""Run-length segments of a sequence of class labels."""
 
 import numpy as np
 
@@ -14,12 +14,12 @@ def segments(classes: Integers, left_out: int = -1) -> Segments:
         return classes, classes, classes
     starts = np.append(0, np.flatnonzero(np.diff(classes)) + 1)
     ends = np.append(starts[1:], len(classes))
-    kept = classes[starts] != left_out
-    return classes[starts][kept], starts[kept], ends[kept]
+    is_included = classes[starts] != left_out
+    return classes[starts][is_included], starts[is_included], ends[is_included]
 
 
 def measure_segments(labels: Integers) -> tuple[list[int], list[int]]:
-    """Return the class and the length of each segment in labels [T]. Frames of -1 count with the class before."""
-    known = np.flatnonzero(labels >= 0)
-    order, starts, _ = segments(labels[known])
-    return order.tolist(), np.diff(known[starts], append=known[-1:] + 1).tolist()
+    """Return the class and the length of each segment in labels [T]. Unlabelled frames (-1) extend the one before."""
+    labelled_frames = np.flatnonzero(labels >= 0)
+    segment_classes, starts, _ = segments(labels[labelled_frames])
+    return segment_classes.tolist(), np.diff(labelled_frames[starts], append=labelled_frames[-1:] + 1).tolist()
