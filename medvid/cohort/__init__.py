@@ -1,1 +1,1 @@
-"""From a data set to the cases of a run: the index, patients, pseudonyms, and the split into parts."""
+"""From a data set to the cases of a run: indexing, patient identity, pseudonyms, and train/val/test splits."""

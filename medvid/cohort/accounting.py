@@ -1,4 +1,4 @@
-"""Count the files under a data set's folder that its layout does not read, so that none is lost in silence."""
+"""Report the media files under a data set's folder that its layout does not read, so that none is silently ignored."""
 
 import itertools
 import os
@@ -15,87 +15,95 @@ from medvid_core.errors import few
 from medvid_core.remarks import Note, Remark
 
 _END_OF_WORD = re.compile(r"[-_. ]|$")
-_ENDING = re.compile(r"\.[a-zA-Z]\w{1,3}$")
+_EXTENSION = re.compile(r"\.[a-zA-Z]\w{1,3}$")
 _MASK_WORD = re.compile(r"(?<![a-z])(mask|label|gt|seg|segmentation|annotation)s?(?![a-z])", re.IGNORECASE)
-_EXAMPLES = 3
+_MAX_EXAMPLES = 3
 
 
 def describe_unread_files(
-    index: Index, root: Path, layout: str, given: Path | None = None, counts_masks: bool = True
+    index: Index, root: Path, layout: str, user_path: Path | None = None, counts_masks: bool = True
 ) -> list[Note]:
-    """Return a remark for each reason why videos, pictures or masks are not read.
+    """Return one finding per reason for which videos, images or masks are not read.
 
-    A file needs none if a case refers to it, or if it is named like a skipped case, whose reason the user sees anyway.
+    A file is not reported if a case refers to it, or if it is named like a skipped case, which is reported elsewhere.
 
     Args:
-        index: what the layout has read.
-        root: the data set's folder. Of its tables, only one that is named like the layout stands for the folder.
+        index: the cases that the layout has read.
+        root: the data set's folder, or a table in it. A table represents the folder only if it is named after the
+            layout.
         layout: the name of the layout.
-        given: the path that the user gave, which may be a folder above ``root``.
+        user_path: the path that the user gave, which may be a folder above ``root``.
         counts_masks: whether to count the files that are named like masks, which prediction does not need.
     """
     if not root.is_dir() and root.stem != layout:
         return []
     folder = root if root.is_dir() else root.parent
     videos = [video for case in (*index.cases, *index.unlabelled) for video in (case, *case.clips)]
-    read = (path for video in videos for source in video.streams.values() for path in source.paths)
-    found = find_media(folder, itertools.chain(read, index.paths.values()))
-    files = [file for file in found.files if counts_masks or not _MASK_WORD.search(file)]
+    read_paths = (path for video in videos for source in video.streams.values() for path in source.paths)
+    media = find_media(folder, itertools.chain(read_paths, index.paths.values()))
+    files = [file for file in media.files if counts_masks or not _MASK_WORD.search(file)]
     unread = _group_by_reason(files, index, folder, f"the layout {layout} finds no case for them") if files else {}
-    if given and given.resolve() in folder.resolve().parents:
-        unread["they lie outside the data set's folder"] = find_media(given, apart_from=folder).files
+    if user_path and user_path.resolve() in folder.resolve().parents:
+        unread["they lie outside the data set's folder"] = find_media(user_path, apart_from=folder).files
     remarks: list[Note] = []
-    for reason, own in unread.items():
-        if reason and own:
-            examples = few(_choose_examples(own) if may_name_files(videos, own) else _list_endings(own), _EXAMPLES)
-            count = f"{'' if found.is_complete else 'at least '}{counted(len(own), 'file')}"
+    for reason, unread_files in unread.items():
+        if reason and unread_files:
+            can_show_names = may_name_files(videos, unread_files)
+            example_names = _choose_examples(unread_files) if can_show_names else _list_extension_patterns(unread_files)
+            examples = few(example_names, _MAX_EXAMPLES)
+            qualifier = "" if media.is_complete else "at least "
+            count = f"{qualifier}{counted(len(unread_files), 'file')}"
             text = f"{count} with videos, pictures or masks not read, as {reason}: {examples}"
             remarks.append(Remark("finding", text))
     return remarks
 
 
 def _choose_examples(files: Sequence[str]) -> Sequence[str]:
-    """Return a few files whole, and of more the first in each folder."""
-    if len(files) <= _EXAMPLES:
+    """Return all files if there are only a few, and otherwise the first file of each folder."""
+    if len(files) <= _MAX_EXAMPLES:
         return files
-    first: dict[str, str] = {}
+    first_by_folder: dict[str, str] = {}
     for file in files:
-        first.setdefault(os.path.dirname(file), file)
-    return sorted(first.values())
+        first_by_folder.setdefault(os.path.dirname(file), file)
+    return sorted(first_by_folder.values())
 
 
-def _list_endings(files: Sequence[str]) -> list[str]:
-    """Return patterns such as ``*.avi``, which name no patient."""
-    endings = map(_ENDING.search, files)
-    return sorted({f"*{ending[0]}" if ending else "*" for ending in endings})
+def _list_extension_patterns(files: Sequence[str]) -> list[str]:
+    """Return patterns such as ``*.avi``, which cannot reveal a patient's name."""
+    extensions = map(_EXTENSION.search, files)
+    return sorted({f"*{extension[0]}" if extension else "*" for extension in extensions})
 
 
-def _group_by_reason(files: Sequence[str], index: Index, root: Path, default: str) -> dict[str, list[str]]:
-    """Return the files under the reason of the name or pattern that fits each; an empty reason needs no remark."""
-    stated = dict.fromkeys(index.skipped, "") | dict(index.left_out)
+def _group_by_reason(files: Sequence[str], index: Index, root: Path, default_reason: str) -> dict[str, list[str]]:
+    """Group files by the reason that the index gives for a matching name or glob pattern.
+
+    Files of skipped cases get an empty reason, which is not reported.
+    """
+    stated_reasons = dict.fromkeys(index.skipped, "") | dict(index.left_out)
     prefix = os.path.join(root, "")
-    reasons = {name.removeprefix(prefix).replace("\\", "/"): reason for name, reason in stated.items()}
+    reasons = {name.removeprefix(prefix).replace("\\", "/"): reason for name, reason in stated_reasons.items()}
     patterns = [name for name in reasons if "*" in name]
-    beginnings = {beginning for name in reasons for beginning in itertools.accumulate(name.split("/"), "{}/{}".format)}
+    name_prefixes = {path for name in reasons for path in itertools.accumulate(name.split("/"), "{}/{}".format)}
     groups: dict[str, list[str]] = {}
     for file in files:
-        fitting = [name for name in _match_names(file, beginnings) if name in reasons]
-        fitting = fitting or [pattern for pattern in patterns if fnmatchcase(file, pattern)]
-        groups.setdefault(reasons[fitting[0]] if fitting else default, []).append(file)
+        matches = [name for name in _match_names(file, name_prefixes) if name in reasons]
+        matches = matches or [pattern for pattern in patterns if fnmatchcase(file, pattern)]
+        groups.setdefault(reasons[matches[0]] if matches else default_reason, []).append(file)
     return groups
 
 
 def _match_names(file: str, names: set[str]) -> list[str]:
-    """Return the names that fit a file or its folder. With each name, ``names`` must hold those of its folders.
+    """Return the names that match a file or its folder. ``names`` must also contain the parent folders of each name.
 
-    A name may leave out folders, and the last words of each part: ``Test/a`` fits ``Test/a.mp4`` and
-    ``data/Test_GT/a/1.png``. So names are built part by part, and only while they are among ``names``.
+    A name may omit folders, and the last words of each path component: ``Test/a`` matches ``Test/a.mp4`` and
+    ``data/Test_GT/a/1.png``. Candidates are therefore built component by component, and dropped as soon as they are not
+    in ``names``.
     """
-    begun = [""]
-    ending_in_part: list[list[str]] = []
-    for part in file.split("/"):
-        shortened = [part[: end.start()] for end in _END_OF_WORD.finditer(part)]
-        longer = (f"{name}/{short}".lstrip("/") for name in begun for short in shortened)
-        ending_in_part.append([name for name in longer if name in names])
-        begun += ending_in_part[-1]
-    return [name for of_part in ending_in_part[-2:] for name in of_part]
+    prefixes = [""]
+    matches_by_component: list[list[str]] = []
+    for component in file.split("/"):
+        shortened = [component[: end.start()] for end in _END_OF_WORD.finditer(component)]
+        candidates = (f"{name}/{short}".lstrip("/") for name in prefixes for short in shortened)
+        matches_by_component.append([name for name in candidates if name in names])
+        prefixes += matches_by_component[-1]
+    return [name for matches in matches_by_component[-2:] for name in matches]

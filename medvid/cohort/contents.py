@@ -1,7 +1,7 @@
-"""Find the classes that each case holds, so that a split can balance them.
+"""Per-case class statistics, which stratified splits are balanced by.
 
-For targets, the index tells. For masks, `MaskScanner` reads them and notes how much of each class they hold. The result
-is a `Content`, which is remembered for as long as the files do not change.
+The classes of labels are taken from the index. For masks, `MaskScanner` reads the files and measures how much of each
+class they contain. The result is a `Content`, which is cached for as long as the files do not change.
 """
 
 import functools
@@ -25,27 +25,27 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task, masks_of, task_of
 
-MOST_MASKS = 500
-"""At most this many masks of a case are looked at, spread evenly over it: a long video has tens of thousands."""
-_SCRIBBLED_SHARE = 0.25
-"""A mask with a smaller share of labelled pixels is taken for scribbles."""
-_FRAMES_AT_ONCE = 32
-_THREADS = 8
+MAX_SCANNED_MASKS = 500
+"""The maximum number of masks read per case, evenly spaced. A long video can have tens of thousands."""
+_MAX_SCRIBBLE_FRACTION = 0.25
+"""A mask with a smaller fraction of labelled pixels is treated as scribbles."""
+_FRAMES_PER_CHUNK = 32
+_NUM_THREADS = 8
 
 
 @dataclass(frozen=True)
 class Content:
-    """The classes that one case holds.
+    """The classes that occur in one case, with statistics of its masks.
 
     Attributes:
         classes: names of the classes that occur in it, as ``output: class``.
-        shares: for masks, share of each foreground class among the annotated pixels.
-        presence: for masks, share of the annotated frames that contain each foreground class.
+        shares: for masks, the fraction of annotated pixels in each foreground class.
+        presence: for masks, the fraction of annotated frames that contain each foreground class.
         annotated: number of frames with masks; 1 if no masks are predicted.
-        digest: hash of the masks themselves; empty if there are none, or one cannot be read.
-        key: see `Content.key_of`; empty if the index of the data set tells the content.
-        problem: why a mask cannot be used; empty if all can.
-        filled: for masks, share of the annotated frames that contain any foreground class; None if it was not counted.
+        digest: hash of the mask pixels; empty if there are no masks, or one cannot be read.
+        key: the cache key, see `Content.compute_cache_key`; empty if the content comes from the index of the data set.
+        problem: the error of a mask that cannot be used; empty if all can.
+        filled: for masks, the fraction of annotated frames with any foreground; None if it was not counted.
     """
 
     classes: frozenset[str]
@@ -73,12 +73,12 @@ class Content:
 
     @staticmethod
     def of(case: Case, outputs: Sequence[OutputSpec]) -> Content:
-        """Return the content of a case, from its targets and from up to `MOST_MASKS` of its masks."""
+        """Return the content of a case, from its targets and from up to `MAX_SCANNED_MASKS` of its masks."""
         return next(Content.of_each([case], outputs))
 
     @staticmethod
     def of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[Content]:
-        """Yield what each case holds, in order."""
+        """Yield the content of each case, in order."""
         return MaskScanner(cases, outputs).scan()
 
     @staticmethod
@@ -89,67 +89,73 @@ class Content:
     @staticmethod
     def is_scribbled(mask: Array) -> bool:
         """Whether some pixels of a mask are labelled, but only a few."""
-        return bool(0 < np.mean(mask != UNLABELLED) < _SCRIBBLED_SHARE)
+        return bool(0 < np.mean(mask != UNLABELLED) < _MAX_SCRIBBLE_FRACTION)
 
     @staticmethod
-    def key_of(case: Case, output: OutputSpec) -> str:
-        """Return a hash of all that the masks of a case depend on; files by size and modification time, not content."""
+    def compute_cache_key(case: Case, output: OutputSpec) -> str:
+        """Return a hash of everything that a case's masks depend on. Files count by size and modification time."""
         masks, video = case.streams.get("mask"), case.streams["video"]
-        if masks and masks.url:  # there may be millions, and their options tell their content
+        if masks and masks.url:  # packed masks: there may be millions, and their options identify their content
             return hash_of(f"{output.classes} {case.labelled} {masks.options}")
         files = [*(masks.paths if masks else ()), *video.paths[:1]]  # the first frame gives the size
         versions = [FileVersion.of(path).stamp for path in files]
-        about = replace(output, lesions=())
-        return hash_of([about, case.frames, case.labelled, masks, reader_name(video.reader), files, versions])
+        output_without_lesions = replace(output, lesions=())
+        return hash_of(
+            [output_without_lesions, case.frames, case.labelled, masks, reader_name(video.reader), files, versions]
+        )
 
     @staticmethod
     def remember(contents: Iterable[Content]) -> None:
-        """Remember earlier results: masks whose files have not changed are not read again."""
+        """Cache earlier results, so that masks whose files have not changed are not read again."""
         _SCANNED.update((content.key, content) for content in contents if content.key)
 
     @staticmethod
     def build_importer(output: OutputSpec) -> Callable[[Case, Mapping[str, Any]], None]:
-        """Return a function that remembers what a data set has stored about a case's masks, so that they are not read.
+        """Return a function that caches the mask statistics stored with a data set, so that its masks are not read.
 
-        It takes a case and its ``shares``, ``presence``, ``annotated`` and ``digest``, and raises KeyError, TypeError
-        or ValueError for anything else.
+        The function takes a case and a mapping with its ``shares``, ``presence``, ``annotated`` and ``digest``. It
+        raises KeyError, TypeError or ValueError if the mapping is malformed.
         """
-        add_classes, none = _build_class_adder(output), frozenset[str]()
+        add_classes = _build_class_adder(output)
+        no_classes = frozenset[str]()
 
-        def take(case: Case, data: Mapping[str, Any]) -> None:
-            shares, presence = tuple(data["shares"]), tuple(data["presence"])
-            content = Content(
-                add_classes(none, *map(bool, presence)), shares, presence, data["annotated"], data["digest"]
-            )
+        def import_content(case: Case, data: Mapping[str, Any]) -> None:
+            shares = tuple(data["shares"])
+            presence = tuple(data["presence"])
+            classes = add_classes(no_classes, *map(bool, presence))
+            content = Content(classes, shares, presence, data["annotated"], data["digest"])
             _SCANNED[_compute_key(case, output)] = content
 
-        return take
+        return import_content
 
 
 _SCANNED: dict[Hashable, Content] = {}
-"""Content of masks, by `_compute_key`: a command reads them only once, however often it asks."""
+"""The content of scanned masks by `_compute_key`, so that a command reads each mask only once."""
 
 
 def _compute_key(case: Case, output: OutputSpec) -> Hashable:
-    """Return `Content.key_of` or, for packed masks, what it is the hash of: a million hashes take seconds."""
+    """Return the cache key of a case's masks: `Content.compute_cache_key`, or a plain tuple for packed masks.
+
+    The tuple avoids hashing, which takes seconds for a million cases.
+    """
     masks = case.streams.get("mask")
     if masks and masks.url and isinstance(masks.options, tuple):
         key = output.classes, case.labelled, masks.options
         try:
             hash(key)
         except TypeError:  # a plugin has put a list there
-            return Content.key_of(case, output)
+            return Content.compute_cache_key(case, output)
         return key
-    return Content.key_of(case, output)
+    return Content.compute_cache_key(case, output)
 
 
 def _build_class_adder(masks: OutputSpec) -> Callable[..., frozenset[str]]:
-    """Return a function ``(classes, *occurs)`` that adds each class of the masks that occurs to a set of classes."""
+    """Return a cached function ``(classes, *is_present)`` that adds the mask classes that are present to a set."""
     labels = list_classes([masks])
 
     @functools.cache
-    def add_classes(classes: frozenset[str], *held: bool) -> frozenset[str]:
-        return classes.union(label for label, there in zip(labels, held, strict=True) if there)
+    def add_classes(classes: frozenset[str], *is_present: bool) -> frozenset[str]:
+        return classes.union(label for label, occurs in zip(labels, is_present, strict=True) if occurs)
 
     return add_classes
 
@@ -158,134 +164,148 @@ class MaskScanner:
     """Finds the content of cases, and reads only the masks that have not been scanned before.
 
     Attributes:
-        unread: the cases whose masks have to be read, by `Content.key_of`.
+        unread: the cases whose masks have to be read, by `Content.compute_cache_key`.
     """
 
     def __init__(self, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
-        self.cases, self.outputs, self.masks = cases, outputs, masks_of(outputs)
+        self.cases = cases
+        self.outputs = outputs
+        self.masks = masks_of(outputs)
         self.unread: dict[str, Case] = {}
-        self._found: list[Content | str] = []  # for each case, its content if that is known, else its key
+        self._contents_or_keys: list[Content | str] = []  # for each case, its content if that is known, else its key
         if self.masks is not None:
             for case in cases:
-                content = _SCANNED.get(key := _compute_key(case, self.masks))
-                if content is None or content.problem:  # the file may have been away for a moment
-                    key = key if isinstance(key, str) else Content.key_of(case, self.masks)
+                key = _compute_key(case, self.masks)
+                content = _SCANNED.get(key)
+                if content is None or content.problem:  # retry: the file may have been unavailable only briefly
+                    key = key if isinstance(key, str) else Content.compute_cache_key(case, self.masks)
                     if key not in _SCANNED or _SCANNED[key].problem:
                         self.unread.setdefault(key, case)
-                    self._found.append(key)
+                    self._contents_or_keys.append(key)
                 else:
-                    self._found.append(content)
+                    self._contents_or_keys.append(content)
 
     def scan(self) -> Iterator[Content]:
         """Yield the content of each case, in order."""
-        of_targets = _find_classes_of_each(self.cases, self.outputs)
+        classes_by_case = _iterate_target_classes(self.cases, self.outputs)
         if self.masks is None:
-            yield from map(functools.cache(Content), of_targets)
+            yield from map(functools.cache(Content), classes_by_case)
             return
-        names, add_classes, unread = (
-            task_of(self.masks).classes(self.masks),
-            _build_class_adder(self.masks),
-            set(self.unread),
-        )
-        each = read_in_parallel if len(unread) > 1 else map
-        read = each(lambda case: _scan_masks(case, names), list(self.unread.values()))
-        for found, targets in zip(self._found, of_targets, strict=True):
-            if isinstance(found, str) and found in unread:
-                unread.remove(found)
-                _SCANNED[found] = replace(next(read), key=found)
-            seen = _SCANNED[found] if isinstance(found, str) else found
-            if (classes := add_classes(targets, *map(bool, seen.presence))) != seen.classes:
-                known = seen.shares, seen.presence, seen.annotated, seen.digest, seen.key, seen.problem, seen.filled
-                seen = Content(classes, *known)
-            yield seen
+        class_names = task_of(self.masks).classes(self.masks)
+        add_classes = _build_class_adder(self.masks)
+        unread_keys = set(self.unread)
+        map_cases = read_in_parallel if len(unread_keys) > 1 else map
+        scans = map_cases(lambda case: _scan_masks(case, class_names), list(self.unread.values()))
+        for entry, target_classes in zip(self._contents_or_keys, classes_by_case, strict=True):
+            if isinstance(entry, str) and entry in unread_keys:
+                unread_keys.remove(entry)
+                _SCANNED[entry] = replace(next(scans), key=entry)
+            content = _SCANNED[entry] if isinstance(entry, str) else entry
+            classes = add_classes(target_classes, *map(bool, content.presence))
+            if classes != content.classes:
+                content = Content(  # faster than dataclasses.replace
+                    classes,
+                    content.shares,
+                    content.presence,
+                    content.annotated,
+                    content.digest,
+                    content.key,
+                    content.problem,
+                    content.filled,
+                )
+            yield content
 
 
 def read_in_parallel[T](read: Callable[[Case], T], cases: Sequence[Case]) -> Iterator[T]:
-    """Yield what a function reads of each case, in order; several are read at once, as files may be remote."""
-    shared = all(_allows_threads(source) for case in cases for source in case.streams.values())
-    with ThreadPoolExecutor(_THREADS if shared else 1) as pool:
+    """Yield ``read(case)`` for each case, in order. Threads hide the latency of remote files, if readers allow them."""
+    is_thread_safe = all(_allows_threads(source) for case in cases for source in case.streams.values())
+    with ThreadPoolExecutor(_NUM_THREADS if is_thread_safe else 1) as pool:
         yield from pool.map(read, cases)
 
 
-def has_foreign_reader(source: Source) -> bool:
+def has_third_party_reader(source: Source) -> bool:
     """Whether the code that reads a source comes from a user or a third party."""
     return ":" in reader_name(source.reader)
 
 
 def _allows_threads(source: Source) -> bool:
-    """Whether several threads may read at once: plugins' readers need not allow it, NIfTI files are unpacked whole."""
-    ours = ":" in source.reader and not has_foreign_reader(source)
-    return ours or source.reader in ("frames", "video", "dicom")
+    """Whether a source may be read from several threads.
+
+    Plugins' readers may not be thread-safe, and NIfTI files are decompressed into memory as a whole.
+    """
+    is_builtin = ":" in source.reader and not has_third_party_reader(source)
+    return is_builtin or source.reader in ("frames", "video", "dicom")
 
 
-def _scan_masks(case: Case, names: Sequence[str]) -> Content:
-    """Read and count up to `MOST_MASKS` masks of a case; ``names`` are their foreground classes."""
+def _scan_masks(case: Case, class_names: Sequence[str]) -> Content:
+    """Read up to `MAX_SCANNED_MASKS` masks of a case, and count the pixels and frames of each foreground class."""
     annotated = range(case.frames) if case.labelled is None else case.labelled
     if "mask" not in case.streams:
         annotated = ()
-    places = np.linspace(0, len(annotated) - 1, min(len(annotated), MOST_MASKS)).astype(int)
-    frames = [annotated[place] for place in places]
-    pixels, present, known, filled = np.zeros(len(names)), np.zeros(len(names)), 0, 0
+    positions = np.linspace(0, len(annotated) - 1, min(len(annotated), MAX_SCANNED_MASKS)).astype(int)
+    frames = [annotated[position] for position in positions]
+    class_pixels = np.zeros(len(class_names))
+    class_frames = np.zeros(len(class_names))
+    num_labelled_pixels = 0
+    num_foreground_frames = 0
     digest = hashlib.sha256()
-    if len(frames) < len(annotated):  # for the others, the file size counts
+    if len(frames) < len(annotated):  # the masks that are not read enter the hash by their file sizes
         digest.update(repr([FileVersion.of(path).size for path in case.streams["mask"].paths]).encode())
     try:
         size = frame_size(case) if frames else (1, 1)
-        for start in range(0, len(frames), _FRAMES_AT_ONCE):
-            found, _ = read_case_masks(case, frames[start : start + _FRAMES_AT_ONCE], size)
-            counts = np.stack([np.count_nonzero(found == number, (1, 2)) for number in range(1, len(names) + 1)])
-            pixels += counts.sum(1)
-            present += (counts > 0).sum(1)
-            filled += int(counts.any(0).sum())
-            known += found.size - int(np.count_nonzero(found == UNLABELLED))
-            digest.update(found.tobytes())
-    except DataError as error:  # a corrupt file costs its case
-        return Content(frozenset(), (0.0,) * len(names), (0.0,) * len(names), 0, problem=str(error))
+        for start in range(0, len(frames), _FRAMES_PER_CHUNK):
+            masks, _ = read_case_masks(case, frames[start : start + _FRAMES_PER_CHUNK], size)
+            counts = np.stack([np.count_nonzero(masks == number, (1, 2)) for number in range(1, len(class_names) + 1)])
+            class_pixels += counts.sum(1)
+            class_frames += (counts > 0).sum(1)
+            num_foreground_frames += int(counts.any(0).sum())
+            num_labelled_pixels += masks.size - int(np.count_nonzero(masks == UNLABELLED))
+            digest.update(masks.tobytes())
+    except DataError as error:  # a corrupt file makes only its own case unusable
+        return Content(frozenset(), (0.0,) * len(class_names), (0.0,) * len(class_names), 0, problem=str(error))
     return Content(
-        frozenset(),
-        tuple((pixels / max(1, known)).tolist()),
-        tuple((present / max(1, len(frames))).tolist()),
-        len(annotated),
-        digest.hexdigest(),
-        filled=filled / max(1, len(frames)),
+        classes=frozenset(),
+        shares=tuple((class_pixels / max(1, num_labelled_pixels)).tolist()),
+        presence=tuple((class_frames / max(1, len(frames))).tolist()),
+        annotated=len(annotated),
+        digest=digest.hexdigest(),
+        filled=num_foreground_frames / max(1, len(frames)),
     )
 
 
-def _estimate_empty_share(content: Content) -> float:
-    """Return the share of empty masks. Shards store only each class's presence, which gives the least it can be."""
+def _estimate_empty_fraction(content: Content) -> float:
+    """Return the fraction of empty masks. Shards store only each class's presence, which gives a lower bound."""
     return 1 - (min(1.0, sum(content.presence)) if content.filled is None else content.filled)
 
 
 def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, Content], settings: object) -> list[str]:
-    """Return a warning if most masks are empty, unless the data set's ``settings`` say that this is meant."""
-    seen = [contents[case.case_id] for case in cases if case.case_id in contents]
-    count = sum(content.annotated for content in seen if content.presence)
-    empty = round(sum(content.annotated * _estimate_empty_share(content) for content in seen if content.presence))
-    if 2 * empty <= count or getattr(settings, "mask_empty", "") == "absent":
-        return []
-    some = getattr(settings, "mask_sparse", False) or any(case.labelled is not None for case in cases)
-    remedy = (
-        f". If those frames were not drawn, set dataset.{'mask_empty=unlabelled' if some else 'mask_sparse=true'}; if "
-        "it is absent, dataset.mask_empty=absent"
+    """Return a warning if most masks are empty, unless the data set's ``settings`` declare that this is intended."""
+    scanned = [contents[case.case_id] for case in cases if case.case_id in contents]
+    num_masks = sum(content.annotated for content in scanned if content.presence)
+    num_empty = round(
+        sum(content.annotated * _estimate_empty_fraction(content) for content in scanned if content.presence)
     )
-    said = f"{empty:,} of {count:,} masks are empty, which means that the object is absent"
-    return [said + remedy if hasattr(settings, "mask_empty") else said]
+    if 2 * num_empty <= num_masks or getattr(settings, "mask_empty", "") == "absent":
+        return []
+    is_sparse = getattr(settings, "mask_sparse", False) or any(case.labelled is not None for case in cases)
+    setting = "mask_empty=unlabelled" if is_sparse else "mask_sparse=true"
+    remedy = f". If those frames were not drawn, set dataset.{setting}; if it is absent, dataset.mask_empty=absent"
+    message = f"{num_empty:,} of {num_masks:,} masks are empty, which means that the object is absent"
+    return [message + remedy if hasattr(settings, "mask_empty") else message]
 
 
-def _find_classes_of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[frozenset[str]]:
-    """Yield `find_classes` each case; equal sets are the same object."""
-    asked = [(output, task) for output in outputs if type(task := task_of(output)).classes_in is not Task.classes_in]
-    if not asked:
+def _iterate_target_classes(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[frozenset[str]]:
+    """Yield the result of `find_classes` for each case. Equal sets share one object, which saves time and memory."""
+    output_tasks = [(output, task_of(output)) for output in outputs]
+    class_outputs = [(output, task) for output, task in output_tasks if type(task).classes_in is not Task.classes_in]
+    if not class_outputs:
         return itertools.repeat(frozenset(), len(cases))
 
     @functools.cache
-    def named(*held: tuple[str, ...]) -> frozenset[str]:
-        return frozenset(
-            f"{output.name}: {name}" for (output, _), names in zip(asked, held, strict=True) for name in names
-        )
+    def qualify_classes(*names_by_output: tuple[str, ...]) -> frozenset[str]:
+        pairs = zip(class_outputs, names_by_output, strict=True)
+        return frozenset(f"{output.name}: {name}" for (output, _), names in pairs for name in names)
 
-    return map(
-        named,
-        *(map(tuple, map(task.classes_in, cases, itertools.repeat(output))) for output, task in asked),
-        strict=False,
-    )
+    # one column per output, with the class names of each case
+    columns = (map(tuple, map(task.classes_in, cases, itertools.repeat(output))) for output, task in class_outputs)
+    return map(qualify_classes, *columns, strict=False)

@@ -1,7 +1,7 @@
-"""Give the fields of a plugin's cases their declared types.
+"""Validate the fields of a plugin's cases, and convert them to their declared types.
 
-Tables and NumPy yield near relatives of these: a number for a patient, a name for a class, a list for a tuple. They are
-converted. Any other value is refused by the name of its field, before it fails somewhere else.
+Tables and NumPy often give a closely related type: a number for a patient id, a name for a class, a list for a tuple.
+Such values are converted. Any other value raises an error that names its field, instead of failing later elsewhere.
 """
 
 import math
@@ -21,20 +21,20 @@ from medvid_core.errors import PluginError, few
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
-_AT_ONCE = 256
-"""So many cases stay in the processor's cache while all their fields are checked."""
+_CASES_PER_BLOCK = 256
+"""Cases are checked in blocks of this size, which stay in the CPU cache while all their fields are visited."""
 
 
-class _Rule(NamedTuple):
-    """The type of a field.
+class _TypeRule(NamedTuple):
+    """How to check and convert the values of one type. Functions such as `_tuple_of` combine rules into larger ones.
 
     Attributes:
-        wanted: the type in words.
-        accepts: whether many values all have it already. A data set may have a million cases.
+        description: the type, as error messages describe it.
+        accepts: whether all given values already have the type. It takes many at once, for speed on a million cases.
         convert: returns a value in that type, or raises TypeError or ValueError.
     """
 
-    wanted: str
+    description: str
     accepts: Callable[[Collection[Any]], bool]
     convert: Callable[[Any], Any]
 
@@ -49,20 +49,20 @@ def convert_fields(index: Index) -> Index:
     outputs = tuple(_convert_output(output) for output in outputs)
     cases = _convert(_tuple_of(_instance_of(Case)), index.cases, "Index.cases")
     rules = _list_case_rules(outputs)
-    blocks = (_convert_cases(block, rules) for block in batched(cases, _AT_ONCE, strict=False))
+    blocks = (_convert_cases(block, rules) for block in batched(cases, _CASES_PER_BLOCK, strict=False))
     cases = tuple(chain.from_iterable(blocks))
     skipped = _convert(_mapping_of(_TEXT), index.skipped, "Index.skipped")
     unannotated = frozenset(_convert(_tuple_of(_NAME), index.unannotated, "Index.unannotated"))
     return replace(index, cases=cases, outputs=outputs, skipped=skipped, unannotated=unannotated)
 
 
-def _convert(rule: _Rule, value: Any, subject: str) -> Any:
+def _convert(rule: _TypeRule, value: Any, subject: str) -> Any:
     if rule.accepts([value]):
         return value
     try:
         return rule.convert(value)
     except (TypeError, ValueError) as error:
-        raise PluginError(f"{subject} must be {rule.wanted}, but {error}.") from None
+        raise PluginError(f"{subject} must be {rule.description}, but {error}.") from None
 
 
 def _convert_output(output: OutputSpec) -> OutputSpec:
@@ -70,21 +70,21 @@ def _convert_output(output: OutputSpec) -> OutputSpec:
     return replace(output, classes=classes)
 
 
-def _convert_cases(cases: Sequence[Case], rules: Mapping[str, _Rule]) -> Sequence[Case]:
+def _convert_cases(cases: Sequence[Case], rules: Mapping[str, _TypeRule]) -> Sequence[Case]:
     for name, rule in rules.items():
         if not rule.accepts(list(map(attrgetter(name), cases))):
             cases = [_convert_case(case, name, rule) for case in cases]
     return cases
 
 
-def _convert_case(case: Case, name: str, rule: _Rule) -> Case:
+def _convert_case(case: Case, name: str, rule: _TypeRule) -> Case:
     return replace_fields(case, **{name: _convert(rule, getattr(case, name), f"Case {case.case_id!r}: {name}")})
 
 
-def _list_case_rules(outputs: Sequence[OutputSpec]) -> dict[str, _Rule]:
-    labels = {output.name: _label_of(output) for output in outputs}
+def _list_case_rules(outputs: Sequence[OutputSpec]) -> dict[str, _TypeRule]:
+    labels = {output.name: _build_label_rule(output) for output in outputs}
     frame_labels = {name: _tuple_of(rule) for name, rule in labels.items()}
-    targets = {output.name: _target_of(output) for output in outputs}
+    targets = {output.name: _build_target_rule(output) for output in outputs}
     return {
         "case_id": _NAME,
         "group_id": _NAME,
@@ -105,8 +105,8 @@ def _list_case_rules(outputs: Sequence[OutputSpec]) -> dict[str, _Rule]:
         "history": _mapping_of(_tuple_of(_VISIT)),
         "aliases": _tuple_of(_NAME),
         "metadata": _mapping_of(_TEXT),
-        "targets": _labels_by_output(targets),
-        "frame_targets": _labels_by_output(frame_labels),
+        "targets": _build_label_dict_rule(targets),
+        "frame_targets": _build_label_dict_rule(frame_labels),
     }
 
 
@@ -118,7 +118,7 @@ def _build_error(value: object) -> TypeError:
     return TypeError(f"it has {value!r}" if is_simple else f"it has a value of the type {type(value).__name__}")
 
 
-def _have_types(*types: type) -> Callable[[Collection[Any]], bool]:
+def _build_type_check(*types: type) -> Callable[[Collection[Any]], bool]:
     return lambda values: set(map(type, values)).issubset(types)
 
 
@@ -135,7 +135,10 @@ def _to_number(value: Any) -> int | float:
 
 
 def _to_integer(value: Any) -> int:
-    if isinstance(value, bool | np.bool_) or not (number := _to_number(value)).is_integer():
+    if isinstance(value, bool | np.bool_):
+        raise _build_error(value)
+    number = _to_number(value)
+    if not number.is_integer():
         raise _build_error(value)
     return int(number)
 
@@ -162,37 +165,39 @@ def _to_frame_number(value: Any) -> int:
     return int(value) if isinstance(value, str) and value.isdecimal() else _to_integer(value)
 
 
-_NAME = _Rule("a text or a whole number", _have_types(str), _to_name)
-_TEXT = _Rule("a text", _have_types(str), _to_text)
-_INTEGER = _Rule("a whole number", _have_types(int), _to_integer)
-_NUMBER = _Rule("a number", _have_types(int, float), _to_number)
+_NAME = _TypeRule("a text or a whole number", _build_type_check(str), _to_name)
+_TEXT = _TypeRule("a text", _build_type_check(str), _to_text)
+_INTEGER = _TypeRule("a whole number", _build_type_check(int), _to_integer)
+_NUMBER = _TypeRule("a number", _build_type_check(int, float), _to_number)
 _NUMBER_OR_NAN = _NUMBER._replace(convert=lambda value: math.nan if value is None else _to_number(value))
-_FRAME_NUMBER = _Rule("the number of a frame", _have_types(int), _to_frame_number)
-_FLAG = _Rule("True or False", _have_types(bool), _to_flag)
+_FRAME_NUMBER = _TypeRule("the number of a frame", _build_type_check(int), _to_frame_number)
+_FLAG = _TypeRule("True or False", _build_type_check(bool), _to_flag)
 
 
-def _instance_of(kind: type) -> _Rule:
+def _instance_of(expected_type: type) -> _TypeRule:
     def convert(value: object) -> object:
-        if not isinstance(value, kind):
+        if not isinstance(value, expected_type):
             raise _build_error(value)
         return value
 
-    return _Rule(f"a medvid_core.{kind.__name__}", _have_types(kind), convert)
+    return _TypeRule(f"a medvid_core.{expected_type.__name__}", _build_type_check(expected_type), convert)
 
 
 # -- Containers --------------------------------------------------------------------------------------------------------
 
 
-def _optional(rule: _Rule) -> _Rule:
+def _optional(rule: _TypeRule) -> _TypeRule:
     def accepts(values: Collection[Any]) -> bool:
         return rule.accepts([value for value in values if value is not None])
 
-    return _Rule(f"None or {rule.wanted}", accepts, lambda value: None if _is_missing(value) else rule.convert(value))
+    return _TypeRule(
+        f"None or {rule.description}", accepts, lambda value: None if _is_missing(value) else rule.convert(value)
+    )
 
 
-def _tuple_of(rule: _Rule, length: int | None = None) -> _Rule:
+def _tuple_of(rule: _TypeRule, length: int | None = None) -> _TypeRule:
     def accepts(values: Collection[Any]) -> bool:
-        if not _have_types(tuple, Stamps)(values) or (length and set(map(len, values)) - {length}):
+        if not _build_type_check(tuple, Stamps)(values) or (length and set(map(len, values)) - {length}):
             return False
         return rule.accepts(list(chain.from_iterable(values)))
 
@@ -204,12 +209,13 @@ def _tuple_of(rule: _Rule, length: int | None = None) -> _Rule:
             raise ValueError(f"its length is {len(items)}")
         return Stamps(items, value.header_fps) if isinstance(value, Stamps) else items
 
-    return _Rule(f"a tuple of {f'{length} ' if length else ''}items, each {rule.wanted}", accepts, convert)
+    length_text = f"{length} " if length else ""
+    return _TypeRule(f"a tuple of {length_text}items, each {rule.description}", accepts, convert)
 
 
-def _record_of(wanted: str, *rules: _Rule) -> _Rule:
+def _record_of(description: str, *rules: _TypeRule) -> _TypeRule:
     """Return the rule for a tuple in which each position has its own meaning."""
-    any_items = _tuple_of(_Rule("anything", lambda _: True, lambda value: value), length=len(rules))
+    any_items = _tuple_of(_TypeRule("anything", lambda _: True, lambda value: value), length=len(rules))
 
     def accepts(records: Collection[Any]) -> bool:
         if not any_items.accepts(records):
@@ -221,7 +227,7 @@ def _record_of(wanted: str, *rules: _Rule) -> _Rule:
             raise _build_error(record)
         return tuple(rule.convert(item) for rule, item in zip(rules, any_items.convert(record), strict=True))
 
-    return _Rule(wanted, accepts, convert)
+    return _TypeRule(description, accepts, convert)
 
 
 _POINT = _record_of("a pair of numbers (x, y)", _NUMBER_OR_NAN, _NUMBER_OR_NAN)
@@ -235,7 +241,7 @@ def _are_mappings(values: Collection[Any]) -> bool:
     return all(issubclass(kind, Mapping) for kind in set(map(type, values)))
 
 
-def _mapping_of(rule: _Rule, keys: _Rule = _NAME) -> _Rule:
+def _mapping_of(rule: _TypeRule, keys: _TypeRule = _NAME) -> _TypeRule:
     def accepts(mappings: Collection[Any]) -> bool:
         if not _are_mappings(mappings) or not keys.accepts(list(chain.from_iterable(mappings))):
             return False
@@ -246,7 +252,9 @@ def _mapping_of(rule: _Rule, keys: _Rule = _NAME) -> _Rule:
             raise _build_error(mapping)
         return {keys.convert(key): rule.convert(value) for key, value in mapping.items()}
 
-    return _Rule(f"a dict from {'a name' if keys is _NAME else keys.wanted} to {rule.wanted}", accepts, convert)
+    return _TypeRule(
+        f"a dict from {'a name' if keys is _NAME else keys.description} to {rule.description}", accepts, convert
+    )
 
 
 def _are_sources(values: Collection[Any]) -> bool:
@@ -263,13 +271,13 @@ def _to_source(source: Any) -> Source:
     return replace(source, paths=tuple("" if path is None else os.fspath(path) for path in paths))
 
 
-_SOURCE = _Rule("a medvid_core.Source with paths as text", _are_sources, _to_source)
+_SOURCE = _TypeRule("a medvid_core.Source with paths as text", _are_sources, _to_source)
 
 
 # -- Labels ------------------------------------------------------------------------------------------------------------
 
 
-def _label_of(output: OutputSpec) -> _Rule:
+def _build_label_rule(output: OutputSpec) -> _TypeRule:
     """Return the rule for one label, which is NaN if it is unknown. A class or a grade may be given by its name."""
     task = task_of(output)
     names = output.classes if task.exclusive else ()
@@ -286,15 +294,15 @@ def _label_of(output: OutputSpec) -> _Rule:
                 return int(value) if names else float(value)
         raise _build_error(value)
 
-    wanted = f"the index or the name of a class ({few(names)})" if names else "a number"
-    return _Rule(wanted, _NUMBER.accepts, convert)
+    description = f"the index or the name of a class ({few(names)})" if names else "a number"
+    return _TypeRule(description, _NUMBER.accepts, convert)
 
 
-def _target_of(output: OutputSpec) -> _Rule:
-    """Return the rule for the label of a video. That of a multilabel task may be the names of its findings."""
+def _build_target_rule(output: OutputSpec) -> _TypeRule:
+    """Return the rule for a video-level label. A multilabel target may also be a list of class names."""
     task = task_of(output)
-    label = _label_of(output)
-    several = _tuple_of(label)
+    label = _build_label_rule(output)
+    label_tuple = _tuple_of(label)
     takes_names = task.several and not task.numeric
 
     def convert(value: Any) -> Any:
@@ -302,16 +310,16 @@ def _target_of(output: OutputSpec) -> _Rule:
         items = [value] if is_single else list(value)
         if takes_names and all(isinstance(item, str) and item in output.classes for item in items):
             return tuple(int(name in items) for name in output.classes)
-        return label.convert(value) if is_single else several.convert(items)
+        return label.convert(value) if is_single else label_tuple.convert(items)
 
     def accepts(values: Collection[Any]) -> bool:
-        return label.accepts(values) or (several.accepts(values) and all(values))
+        return label.accepts(values) or (label_tuple.accepts(values) and all(values))
 
-    wanted = f"a 0 or 1 for each class, or the names of those that apply ({few(output.classes)})"
-    return _Rule(wanted if takes_names else label.wanted, accepts, convert)
+    description = f"a 0 or 1 for each class, or the names of those that apply ({few(output.classes)})"
+    return _TypeRule(description if takes_names else label.description, accepts, convert)
 
 
-def _labels_by_output(rules: Mapping[str, _Rule]) -> _Rule:
+def _build_label_dict_rule(rules: Mapping[str, _TypeRule]) -> _TypeRule:
     """Return the rule for a dict of labels. A label that is None is unknown, and is left out."""
 
     def accepts(mappings: Collection[Any]) -> bool:
@@ -327,7 +335,7 @@ def _labels_by_output(rules: Mapping[str, _Rule]) -> _Rule:
             try:
                 labels[name] = rules[name].convert(labels[name])
             except TypeError as error:
-                raise TypeError(f"{name!r} must be {rules[name].wanted}, and {error}") from None
+                raise TypeError(f"{name!r} must be {rules[name].description}, and {error}") from None
         return labels
 
-    return _Rule("a dict of labels by the name of their output", accepts, convert)
+    return _TypeRule("a dict of labels by the name of their output", accepts, convert)

@@ -1,4 +1,4 @@
-"""Folds of a cross-validation, in a file that people can read and edit."""
+"""Cross-validation folds, stored in a JSON file that people can read and edit."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -23,18 +23,18 @@ from medvid_core.specs import OutputSpec
 
 @dataclass(frozen=True)
 class Folds:
-    """Which cases each fold tests and validates on; it trains on all others that are not held out.
+    """The test and validation cases of each fold. A fold trains on all other cases that are not held out.
 
     Attributes:
-        test: ids of the test cases of each fold; every case that is not set apart below is in one of them.
-        val: ids of the cases each fold chooses its checkpoint by.
-        held_out: ids of cases that no fold sees, the test part that the data set fixes.
-        left_out: ids of cases that could not be used when the folds were made.
-        made_with: the settings they were made with; empty if they were written by hand.
-        imbalance: see `imbalance_of`; NaN where unknown.
-        training_only: ids of cases that every fold trains on and none tests, as they have no drawn mask or the
-            initial weights have learnt from their patients.
-        lacks_validation: whether the file names no validation cases, so that `draw_validation` must choose them.
+        test: the test case ids of each fold. Every case is in exactly one of them, or in one of the lists below.
+        val: the validation case ids of each fold, by which it selects its checkpoint.
+        held_out: ids of the cases that no fold uses: the data set's predefined test split.
+        left_out: ids of the cases that could not be used when the folds were made.
+        made_with: the settings that produced the folds; empty if they were written by hand.
+        imbalance: see `compute_imbalance`; NaN if unknown.
+        training_only: ids of the cases that every fold trains on and none tests, because they have no manual mask or
+            the initial weights were trained on their patients.
+        lacks_validation: whether the file lists no validation cases, so that `draw_validation` must choose them.
     """
 
     test: tuple[tuple[str, ...], ...]
@@ -52,33 +52,42 @@ class Folds:
         return frozenset(self.left_out).difference(*self.test, self.held_out, self.training_only)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return plain data, as the file holds it."""
+        """Return the content of the JSON file."""
         folds = [{"test": list(test), "val": list(val)} for test, val in zip(self.test, self.val, strict=True)]
-        known = {} if np.isnan(self.imbalance) else {"imbalance": round(self.imbalance, 4)}
-        apart = {"held_out": list(self.held_out), "left_out": list(self.left_out)}
-        apart |= {"training_only": list(self.training_only)} if self.training_only else {}
-        return {"made_with": dict(self.made_with), **known, **apart, "folds": folds}
+        data: dict[str, Any] = {"made_with": dict(self.made_with)}
+        if not np.isnan(self.imbalance):
+            data["imbalance"] = round(self.imbalance, 4)
+        data["held_out"] = list(self.held_out)
+        data["left_out"] = list(self.left_out)
+        if self.training_only:
+            data["training_only"] = list(self.training_only)
+        data["folds"] = folds
+        return data
 
     def ids(self, fold: int | None) -> dict[str, set[str]]:
-        """Return the case ids of each part of a fold; for None, all that any fold trains on, and the held-out ones."""
-        val, test = (set(), self.held_out) if fold is None else (set(self.val[fold]), self.test[fold])
-        out = {*val, *test, *self.held_out}
-        return {"train": set(self.training_only).union(*self.test) - out, "val": val, "test": set(test)}
+        """Return the case ids of each split of a fold.
+
+        For ``fold=None``, the training split has the cases of all folds, and the test split has the held-out cases.
+        """
+        val = set() if fold is None else set(self.val[fold])
+        test = self.held_out if fold is None else self.test[fold]
+        excluded = {*val, *test, *self.held_out}
+        return {"train": set(self.training_only).union(*self.test) - excluded, "val": val, "test": set(test)}
 
     def parts(self, cases: Sequence[Case], fold: int | None) -> dict[str, list[Case]]:
-        """Return the cases of `ids`, in the order of ``cases``."""
+        """Return the cases of each split of a fold (see `ids`), in the order of ``cases``."""
         ids = self.ids(fold)
-        return {part: [case for case in cases if case.case_id in names] for part, names in ids.items()}
+        return {split: [case for case in cases if case.case_id in split_ids] for split, split_ids in ids.items()}
 
     @staticmethod
     def read(path: Path, cases: Sequence[Case] = ()) -> Folds:
         """Read a file of folds, as ``cv`` or nnU-Net writes it.
 
-        It may name those of ``cases`` that have pseudonyms by the ids that the user gave them. Those of ``cases`` that
-        nnU-Net's file does not name, such as its test set, are held out.
+        The file may refer to pseudonymised ``cases`` by their original ids. Cases that nnU-Net's file does not list,
+        such as its test set, are held out.
 
         Raises:
-            DataError: it is absent, no JSON, or does not hold lists of case ids for every fold.
+            DataError: the file is missing, is not JSON, or lacks the lists of case ids of a fold.
         """
         try:
             data = parse_json(path.read_bytes())
@@ -89,8 +98,8 @@ class Folds:
             raise DataError(
                 f"{path} cannot be read as JSON: {error}. Correct it, or have new folds made (medvid-run cv)."
             ) from error
-        is_of_nnunet = isinstance(data, list)
-        if is_of_nnunet:
+        is_nnunet_format = isinstance(data, list)
+        if is_nnunet_format:
             data = _convert_nnunet_folds(data, path)
         folds = data.get("folds") if isinstance(data, dict) else None
         if not isinstance(folds, list) or len(folds) < 2:
@@ -98,37 +107,44 @@ class Folds:
                 f"{path} holds no folds: it needs two or more, as in the folds.json of medvid-run cv or the "
                 "splits_final.json of nnU-Net."
             )
-        for number, fold in enumerate(folds):
-            for part in ("test", "val"):
-                if not isinstance(fold, dict) or not _is_ids(fold.get(part)):
+        for fold_index, fold in enumerate(folds):
+            for split in ("test", "val"):
+                if not isinstance(fold, dict) or not _is_id_list(fold.get(split)):
                     raise DataError(
-                        f"{path}: fold {number} needs a list {part!r} of case ids (of val it may be empty)."
+                        f"{path}: fold {fold_index} needs a list {split!r} of case ids (of val it may be empty)."
                     )
-        held_out, left_out, made = data.get("held_out", []), data.get("left_out", []), data.get("made_with", {})
-        if not _is_ids(held_out) or not _is_ids(left_out) or not isinstance(made, dict):
+        held_out = data.get("held_out", [])
+        left_out = data.get("left_out", [])
+        made_with = data.get("made_with", {})
+        training_only = data.get("training_only", [])
+        if not _is_id_list(held_out) or not _is_id_list(left_out) or not isinstance(made_with, dict):
             raise DataError(f"{path}: 'held_out' and 'left_out' must be lists of case ids and 'made_with' an object.")
-        if not _is_ids(training_only := data.get("training_only", [])):
+        if not _is_id_list(training_only):
             raise DataError(f"{path}: 'training_only' must be a list of case ids.")
-        concealed = {case.case_id for case in cases if is_pseudonym(case.case_id)}
+        pseudonymised_ids = {case.case_id for case in cases if is_pseudonym(case.case_id)}
 
-        def rename(names: Sequence[str]) -> tuple[str, ...]:
-            given = {name: conceal_id(name) for name in names if concealed and name not in concealed}
-            return tuple(given[name] if given.get(name) in concealed else name for name in names)
+        def resolve_ids(names: Sequence[str]) -> tuple[str, ...]:
+            pseudonym_by_id = {
+                name: conceal_id(name) for name in names if pseudonymised_ids and name not in pseudonymised_ids
+            }
+            return tuple(
+                pseudonym_by_id[name] if pseudonym_by_id.get(name) in pseudonymised_ids else name for name in names
+            )
 
-        read = Folds(
-            test=tuple(rename(fold["test"]) for fold in folds),
-            val=tuple(rename(fold["val"]) for fold in folds),
-            held_out=rename(held_out),
-            left_out=rename(left_out),
-            made_with=made,
+        parsed = Folds(
+            test=tuple(resolve_ids(fold["test"]) for fold in folds),
+            val=tuple(resolve_ids(fold["val"]) for fold in folds),
+            held_out=resolve_ids(held_out),
+            left_out=resolve_ids(left_out),
+            made_with=made_with,
             imbalance=float(data.get("imbalance", "nan")),
-            training_only=rename(training_only),
+            training_only=resolve_ids(training_only),
         )
-        if not is_of_nnunet:
-            return read
-        named = set(read.training_only).union(*read.test)
+        if not is_nnunet_format:
+            return parsed
+        named = set(parsed.training_only).union(*parsed.test)
         unnamed = tuple(case.case_id for case in cases if case.case_id not in named)
-        return replace(read, held_out=unnamed, lacks_validation=True)
+        return replace(parsed, held_out=unnamed, lacks_validation=True)
 
     def draw_validation(
         self,
@@ -138,12 +154,12 @@ class Folds:
         config: SplitConfig,
         model_labelled: bool,
     ) -> Folds:
-        """Return the folds with validation cases, drawn from each fold's training patients if the file names none.
+        """Return the folds with validation cases, sampled from each fold's training patients if the file lists none.
 
         Args:
             cases: the cases that can be used.
             outputs: what is predicted.
-            contents: by case id, what the cases hold; for any other case, this is taken from its targets.
+            contents: the classes of each case, by case id. For a missing case they are taken from its targets.
             config: the fraction of the training patients, the seed, and what is balanced.
             model_labelled: whether such masks are scored. If not, a patient who has no others stays in training.
         """
@@ -157,98 +173,105 @@ class Folds:
         scored = [np.isin(ids, [*test, *self.held_out]) for test in self.test]
         return replace(self, val=draw_validation_ids(pool, ordered, scored), lacks_validation=False)
 
-    def check(self, cases: Sequence[Case], where: str) -> None:
-        """Refuse folds that do not divide these cases; those of `unused` are ignored.
+    def check(self, cases: Sequence[Case], file_name: str) -> None:
+        """Check that the folds partition these cases. Those in `unused` are ignored.
 
         Args:
             cases: all cases of the data.
-            where: the file, for the error.
+            file_name: the file, for the error.
 
         Raises:
-            DataError: a case that the data do not hold, or that is in no fold or in two.
+            DataError: a listed case is not in the data, or a case is in no fold or in two.
         """
         unused = self.unused
-        known = dict.fromkeys(case.case_id for case in cases if case.case_id not in unused)
-        owner: dict[str, str] = {}
-        places = [(f"the test part of fold {number}", names) for number, names in enumerate(self.test)]
-        places += [("held_out", self.held_out), ("training_only", self.training_only)]
-        for place, names in places:
+        known_ids = dict.fromkeys(case.case_id for case in cases if case.case_id not in unused)
+        location_by_id: dict[str, str] = {}
+        id_lists = [(f"the test part of fold {fold_index}", names) for fold_index, names in enumerate(self.test)]
+        id_lists += [("held_out", self.held_out), ("training_only", self.training_only)]
+        for location, names in id_lists:
             for name in names:
-                _check_known(name, known, place, where)
-                if name in owner:
+                _check_known(name, known_ids, location, file_name)
+                if name in location_by_id:
                     raise DataError(
-                        f"{where}: case {name!r} is in {owner[name]} and in {place}. Leave it in one of them."
+                        f"{file_name}: case {name!r} is in {location_by_id[name]} and in {location}. "
+                        "Leave it in one of them."
                     )
-                owner[name] = place
-        if missing := [name for name in known if name not in owner]:
+                location_by_id[name] = location
+        if missing := [name for name in known_ids if name not in location_by_id]:
             raise DataError(
-                f"{where}: case {missing[0]!r} of the data is in no fold ({len(missing)} such). Put it into the test "
-                "part of one fold, or into held_out; or have new folds made (medvid-run cv with another --out)."
+                f"{file_name}: case {missing[0]!r} of the data is in no fold ({len(missing)} such). Put it into the "
+                "test part of one fold, or into held_out; or have new folds made (medvid-run cv with another --out)."
             )
-        for number, (test, val) in enumerate(zip(self.test, self.val, strict=True)):
+        for fold_index, (test, val) in enumerate(zip(self.test, self.val, strict=True)):
             if not test:
-                raise DataError(f"{where}: fold {number} has no test case. Move some to it, or take the fold out.")
-            _check_validation(number, set(test), set(val), set(self.held_out), known, where)
+                raise DataError(
+                    f"{file_name}: fold {fold_index} has no test case. Move some to it, or take the fold out."
+                )
+            _check_validation(fold_index, set(test), set(val), set(self.held_out), known_ids, file_name)
 
 
 def draw_validation_ids(
     pool: PatientPool, cases: Sequence[Case], scored: Sequence[Bools]
 ) -> tuple[tuple[str, ...], ...]:
-    """Return the ids of each fold's validation cases, drawn from the patients who have no scored case in that fold.
+    """Return the ids of each fold's validation cases, sampled from the patients who have no scored case in that fold.
 
     Args:
-        pool: that of the cases.
-        cases: N of them.
+        pool: the `PatientPool` of the cases.
+        cases: the N cases.
         scored: for each fold, the cases that it tests or that are held out, [N].
     """
     ids = np.array([case.case_id for case in cases])
     validation = []
-    for number, is_scored in enumerate(scored):
+    for fold_index, is_scored in enumerate(scored):
         is_eligible = ~np.isin(pool.groups, pool.groups[is_scored])
-        is_drawn = pool.draw_part(is_eligible, pool.config.val, number)
-        validation.append(tuple(ids[is_drawn].tolist()))
+        is_sampled = pool.draw_part(is_eligible, pool.config.val, fold_index)
+        validation.append(tuple(ids[is_sampled].tolist()))
     return tuple(validation)
 
 
 def _convert_nnunet_folds(folds: list[Any], path: Path) -> dict[str, Any]:
-    """Return nnU-Net's folds in our form. It scores a fold on ``val``, so these are the fold's test cases.
+    """Convert nnU-Net's folds to our format. It scores a fold on ``val``, so these become the fold's test cases.
 
     Raises:
         DataError: a fold does not train on exactly those cases of the file that it does not score.
     """
-    for number, fold in enumerate(folds):
-        if not isinstance(fold, dict) or not _is_ids(fold.get("train")) or not _is_ids(fold.get("val")):
-            raise DataError(f"{path}: fold {number} needs the lists 'train' and 'val' of case ids, as in nnU-Net.")
+    for fold_index, fold in enumerate(folds):
+        if not isinstance(fold, dict) or not _is_id_list(fold.get("train")) or not _is_id_list(fold.get("val")):
+            raise DataError(f"{path}: fold {fold_index} needs the lists 'train' and 'val' of case ids, as in nnU-Net.")
     named = {name for fold in folds for name in (*fold["train"], *fold["val"])}
-    for number, fold in enumerate(folds):
+    for fold_index, fold in enumerate(folds):
         if misplaced := sorted(named - (set(fold["train"]) ^ set(fold["val"]))):
             raise DataError(
-                f"{path}: fold {number} has {few(misplaced)} in both or in neither of 'train' and 'val'. Put each case "
-                "into one of the two."
+                f"{path}: fold {fold_index} has {few(misplaced)} in both or in neither of 'train' and 'val'. "
+                "Put each case into one of the two."
             )
     never_scored = named.difference(*(fold["val"] for fold in folds))
     return {"folds": [{"test": fold["val"], "val": []} for fold in folds], "training_only": sorted(never_scored)}
 
 
-def _is_ids(value: object) -> bool:
+def _is_id_list(value: object) -> bool:
     return isinstance(value, list) and all(isinstance(name, str) for name in value)
 
 
 def _check_validation(
-    number: int, test: set[str], val: set[str], held_out: set[str], known: Collection[str], where: str
+    fold_index: int, test: set[str], val: set[str], held_out: set[str], known_ids: Collection[str], file_name: str
 ) -> None:
-    """Refuse a validation part whose cases are unknown, tested, held out, or all that could be trained on."""
+    """Check that a fold's validation cases exist, are neither tested nor held out, and leave a case for training."""
     for name in sorted(val):
-        _check_known(name, known, f"the validation part of fold {number}", where)
+        _check_known(name, known_ids, f"the validation part of fold {fold_index}", file_name)
         if name in test or name in held_out:
-            raise DataError(f"{where}: case {name!r} is in the validation part of fold {number} and is tested there.")
-    if (val | test | held_out).issuperset(known):
-        raise DataError(f"{where}: fold {number} has no case left to train on.")
+            raise DataError(
+                f"{file_name}: case {name!r} is in the validation part of fold {fold_index} and is tested there."
+            )
+    if (val | test | held_out).issuperset(known_ids):
+        raise DataError(f"{file_name}: fold {fold_index} has no case left to train on.")
 
 
-def _check_known(name: str, known: Collection[str], place: str, where: str) -> None:
-    if name not in known:
-        raise DataError(f"{where}: {place} names case {name!r}, which the data do not hold.{did_you_mean(name, known)}")
+def _check_known(name: str, known_ids: Collection[str], location: str, file_name: str) -> None:
+    if name not in known_ids:
+        raise DataError(
+            f"{file_name}: {location} names case {name!r}, which the data do not hold.{did_you_mean(name, known_ids)}"
+        )
 
 
 def split_by_file(
@@ -258,10 +281,10 @@ def split_by_file(
     contents: Mapping[str, Content],
     model_labelled: bool,
 ) -> dict[str, list[Case]]:
-    """Return the parts that ``split.file`` and ``split.fold`` name, with each patient in one of them.
+    """Return the splits that ``split.file`` and ``split.fold`` select, with each patient in only one of them.
 
     Raises:
-        DataError: the file does not divide these cases. ConfigError: it has no such fold.
+        DataError: the file does not partition these cases. ConfigError: it has no such fold.
     """
     assert config.file is not None
     folds = Folds.read(Path(config.file), cases)
@@ -272,12 +295,16 @@ def split_by_file(
     return separate_patients(folds.parts(cases, config.fold), config, folds.parts(cases, None)["test"])
 
 
-def require_groups(groups: Iterable[object], folds: int, config: SplitConfig, how_to_draw: str = "") -> None:
-    """Raise a `DataError` for fewer groups than folds. With ``how_to_draw``, only those with drawn masks are given."""
-    if (found := len(set(groups))) < folds:
-        what = "cases" if config.group == "none" else "patients"
-        remedy = "Choose fewer with --folds." if found > 1 else "Add others."
-        if how_to_draw:
-            what += " with drawn masks"
-            remedy += f" {how_to_draw}"
-        raise DataError(f"{found} {what} cannot be divided into {folds} folds. {remedy}")
+def require_groups(groups: Iterable[object], num_folds: int, config: SplitConfig, annotation_advice: str = "") -> None:
+    """Raise a `DataError` if there are fewer groups than folds.
+
+    ``annotation_advice`` is given if ``groups`` has only the patients with manual masks. It is added to the message.
+    """
+    num_groups = len(set(groups))
+    if num_groups < num_folds:
+        unit = "cases" if config.group == "none" else "patients"
+        remedy = "Choose fewer with --folds." if num_groups > 1 else "Add others."
+        if annotation_advice:
+            unit += " with drawn masks"
+            remedy += f" {annotation_advice}"
+        raise DataError(f"{num_groups} {unit} cannot be divided into {num_folds} folds. {remedy}")

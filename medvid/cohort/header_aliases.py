@@ -1,6 +1,8 @@
-"""What a header says about a patient beside the id. It travels among the aliases of a case, but joins nobody alone.
+"""Secondary patient identifiers from DICOM headers.
 
-| alias | is the pseudonym of | and shows that |
+They are stored with a prefix in ``Case.aliases``. Unlike other aliases, sharing one does not merge two patients.
+
+| alias | pseudonym of | used to confirm that |
 | --- | --- | --- |
 | ``unissued=…`` | the id alone, if the header also names its issuer | a header without issuer is of this patient |
 | ``trait=…`` | the name or the birth date | an equal id in another data set is of this patient |

@@ -1,6 +1,7 @@
-"""Find the names and numbers that identify the patient of a case, and the texts that repeat them.
+"""Find patient identifiers (names, record numbers, birth dates) in a case, and in texts such as ids and paths.
 
-A value is an identifier because of the column or DICOM tag in which it stands, whatever it says.
+A value counts as an identifier because of its column or DICOM tag, whatever its content. To find it in a text, the
+identifier is normalised into *spellings* and the text into *phrases*; a match is a string that is in both sets.
 """
 
 import functools
@@ -18,21 +19,21 @@ from medvid_core.data.cases import Case
 from medvid_core.data.readers.formats import format_named
 from medvid_core.errors import DataError
 
-_COLUMN = re.compile(
+_IDENTIFYING_COLUMN = re.compile(
     r"(other)?(pat|pt|patients?|subject|participant|person)(first|middle|last|sur|family|given|full|birth)?names?"
     r"|(first|fore|middle|last|sur|family|given|full|maiden|birth|vor|nach|patienten)name|nameof(the)?patient"
     r"|(patient)?(mrn|empi|ssn|dob|birthdate|dateofbirth|birthday)|otherpatientids?|accession"
     r"|(medicalrecord|hospital|nhs|chart|accession|socialsecurity|insurance)(number|num|no|nr)"
 )
-_MOST_WORDS = 32  # as many as a UID can have
-_LONG_NUMBER = 5  # digits
-_MOST_FILES = 1000
+_MAX_PHRASE_WORDS = 32  # as many as a UID can have
+_MIN_RECORD_NUMBER_DIGITS = 5  # digits
+_MAX_INSPECTED_FILES = 1000
 
 
 @functools.cache
 def is_identifying(column: str) -> bool:
     """Whether a column holds names, record numbers or birth dates. Its cells must be in a case's ``metadata``."""
-    return _COLUMN.fullmatch("".join(split_words(column))) is not None
+    return _IDENTIFYING_COLUMN.fullmatch("".join(split_words(column))) is not None
 
 
 def list_identifying_cells(case: Case) -> list[str]:
@@ -47,10 +48,10 @@ def has_dicom_header(case: Case) -> bool:
     return bool(source.paths) and (file_format == "dicom" or bool(case.study_uid))
 
 
-def holds_dicom(folder: Path) -> bool:
-    """Whether there is DICOM among the first files under a folder, by their endings or, without any, their marks."""
+def contains_dicom(folder: Path) -> bool:
+    """Whether the first files under a folder include DICOM, judged by the extension or else by the magic bytes."""
     files = (Path(parent, name) for parent, _, names in os.walk(folder) for name in names)
-    for path in itertools.islice(files, _MOST_FILES):
+    for path in itertools.islice(files, _MAX_INSPECTED_FILES):
         if path.suffix.lower() in (".dcm", ".dicom", ".ima"):
             return True
         if not path.suffix[1:2].isalpha() and path.is_file():
@@ -70,7 +71,7 @@ def find_header_spellings(case: Case, texts: Sequence[str]) -> set[str]:
         return _find_spellings(identifiers, texts)
 
     try:
-        # The cache may hold no identifier, so it only spares the headers of files with harmless names.
+        # Identifiers must not be cached. Only the yes or no is, which saves reading headers of harmlessly named files.
         is_repeated = recall(f"repeats {texts}", FileVersion.require(path, "file"), bool, lambda: bool(search_header()))
         return search_header() if is_repeated else set()
     except DataError:  # a file that has become unreadable is reported when its frames are read
@@ -84,20 +85,22 @@ def _find_spellings(identifiers: Iterable[str], texts: Sequence[str]) -> set[str
 
 
 def select_repeated(spellings: set[str], text: str) -> set[str]:
-    """Return those of a few spellings that a text repeats as words. A long name may also be part of a word."""
+    """Return the spellings that occur in a text as whole words. A long name may also occur within a word."""
     letters = "".join(split_words(text))
     within_words = {name for name in spellings if name.isalpha() and len(name.encode()) > 5 and name in letters}
     return within_words | (spellings & list_phrases(text))
 
 
 def is_distinctive(spelling: str) -> bool:
-    """Whether a spelling is too long to stand by chance in a text that belongs to another case."""
+    """Whether a spelling is long enough not to occur by chance in the text of another case."""
     return len(spelling.encode()) >= (3 if spelling.isalpha() else 4)  # one Chinese character is a whole name
 
 
 def list_naming_words(text: str) -> set[str]:
     """Return the words of a text that could be a name or a record number: all but single letters and counters."""
-    return {word for word in split_words(text) if len(word.encode()) >= (_LONG_NUMBER if word.isdigit() else 2)}
+    return {
+        word for word in split_words(text) if len(word.encode()) >= (_MIN_RECORD_NUMBER_DIGITS if word.isdigit() else 2)
+    }
 
 
 @functools.lru_cache(maxsize=1024)
@@ -105,29 +108,35 @@ def split_words(text: str) -> tuple[str, ...]:
     """Return the runs of letters and of digits, without case and accents: ``JoséDoe_07`` has jose, doe and 07."""
     if not text.isascii():
         text = "".join(letter for letter in unicodedata.normalize("NFKD", text) if not unicodedata.combining(letter))
-    return tuple(re.findall(r"\d+|[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", text).casefold()))
+    camel_case_split = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", text)
+    return tuple(re.findall(r"\d+|[^\W\d_]+", camel_case_split.casefold()))
 
 
 @functools.lru_cache(maxsize=1024)
 def list_phrases(text: str) -> frozenset[str]:
-    """Return each run of a text's words without separators and leading zeros, and long words without an initial."""
+    """Return every run of consecutive words in a text, joined without separators or leading zeros.
+
+    Long words are also included without their first or last letter, which may be an initial, as in ``jsmith``.
+    """
     words = split_words(text)
-    bounds = ((start, stop) for stop in range(len(words) + 1) for start in range(max(0, stop - _MOST_WORDS), stop))
+    bounds = (
+        (start, stop) for stop in range(len(words) + 1) for start in range(max(0, stop - _MAX_PHRASE_WORDS), stop)
+    )
     runs = {"".join(words[start:stop]).lstrip("0") for start, stop in bounds}
     trimmed = {part for word in words if word.isalpha() and len(word) > 5 for part in (word[1:], word[:-1])}
     return frozenset(runs | trimmed)
 
 
 def list_spellings(identifier: str) -> set[str]:
-    """Return the phrases by which a name or number is recognised: the whole, and its longer words."""
-    identifier = re.sub(r"(?<=\d)\.0+$", "", identifier)  # a spreadsheet makes 4711.0 of a number
+    """Return the normalised forms by which a name or number is recognised: the whole, and each longer word."""
+    identifier = re.sub(r"(?<=\d)\.0+$", "", identifier)  # spreadsheets turn 4711 into 4711.0
     transcribed = identifier.lower().translate({ord("ä"): "ae", ord("ö"): "oe", ord("ü"): "ue"})
     spellings = set()
     for words in (split_words(identifier), split_words(transcribed)):
         names = [word for word in words if word.isalpha()]
         numbers = [word.lstrip("0") for word in words if word.isdigit()]
         spellings.add("".join(words).lstrip("0"))
-        spellings.update(number for number in numbers if len(number) >= _LONG_NUMBER)
+        spellings.update(number for number in numbers if len(number) >= _MIN_RECORD_NUMBER_DIGITS)
         spellings.update(name for name in names if len(name.encode()) >= (4 if numbers else 2))
         if not numbers:
             spellings.add("".join(names[1::-1]))  # with the given name first

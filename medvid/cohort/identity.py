@@ -1,7 +1,8 @@
-"""Whose recordings are these? Decided by the content of files, not by their names.
+"""Patient identity: group the cases by patient, using file content and identifiers instead of file names.
 
-Exact copies of a recording have one fingerprint, whatever their names, titles and headers say. Cases belong to one
-patient if they share a recording or a near copy of it, a DICOM study, or an identifier in a header or a column.
+This prevents leakage between splits. Exact copies of a recording have the same fingerprint, whatever their names,
+titles and headers. Cases belong to one patient if they share a recording or a near copy of it, a DICOM study, or an
+identifier in a header or a column.
 """
 
 import dataclasses
@@ -23,11 +24,11 @@ from medvid_core.data.readers.info import CineInfo
 from medvid_core.remarks import Remark, as_remark, has_code
 
 MOST_SPELLINGS = 3
-"""More patient ids in one study are not spellings of one id: an anonymiser has written the same study everywhere."""
+"""Up to this many patient ids in a study may be spellings of one id. More mean that an anonymiser reused the study."""
 
-_PORTIONS = 256
-_FEWEST_PATIENTS = 3  # for training, validation and test
-_BY_STUDY = (
+_NUM_CHUNKS = 256
+_MIN_PATIENTS = 3  # for training, validation and test
+_GROUPED_BY_STUDY_NOTE = (
     "the PatientID is a placeholder, such as ANONYMOUS: each study counts as a patient, so one who came twice may be "
     "on both sides of a split. Name the patients in the column group_id of a manifest"
 )
@@ -39,7 +40,7 @@ _PATIENT_COLUMN = re.compile(
     r"(id|uid|no|nr|num|number|code|hash|pseudonym|initials)|.*mrn|proband|volunteer|pt|anonid"
     r"|(anon|anonymi[sz]ed|pseudo)(patient|subject)"
 )
-_NOBODY = re.compile(
+_PLACEHOLDER_ID = re.compile(
     r"(anon(ym(ous|i[sz]ed)?)?|deidentified|unknown|unk|removed|redacted|missing|none|null|nan?|nd|tbd|pending|dummy"
     r"|not(available|applicable|known|recorded)|yes|no|true|false|ref|value|x{3,})?(patient)?(id)?"
 )
@@ -47,16 +48,16 @@ _NOBODY = re.compile(
 
 
 def names_patients(column: str) -> bool:
-    """Whether a column is named like one of patients: ``MRN``, ``Patient ID``, ``anon_subject_no``."""
+    """Whether a column name suggests patient ids: ``MRN``, ``Patient ID``, ``anon_subject_no``."""
     return bool(_PATIENT_COLUMN.fullmatch(keep_letters(column)))
 
 
-def names_nobody(cell: str) -> bool:
-    """Whether a cell of a patient column says that the patient is unknown, so that it joins no cases."""
-    return bool(_NOBODY.fullmatch(keep_letters(cell)))
+def is_placeholder_id(cell: str) -> bool:
+    """Whether a cell of a patient column is a placeholder such as ``unknown``, which must not link cases."""
+    return bool(_PLACEHOLDER_ID.fullmatch(keep_letters(cell)))
 
 
-def names_its_patient(case: Case) -> bool:
+def has_patient_id(case: Case) -> bool:
     """Whether the group of a case is a patient's id, and neither the case's own name nor a placeholder."""
     return case.group_id != case.case_id and not has_code(case.notes, CineInfo.PLACEHOLDER)
 
@@ -67,49 +68,63 @@ def keep_letters(text: str) -> str:
 
 
 def identify(index: Index) -> Index:
-    """Return the data set with the fingerprint of every recording, and each patient under one group."""
-    with ThreadPoolExecutor() as pool:  # files may be remote; copies bring their fingerprints, and may be millions
-        each = map if all(case.recording for case in index.cases) else pool.map
-        size = 1 + len(index.cases) // _PORTIONS  # handing a case to a thread takes longer than recalling it
-        portions = (index.cases[start : start + size] for start in range(0, len(index.cases), size))
-        found = [key for keys in each(lambda cases: list(map(video_fingerprint, cases)), portions) for key in keys]
-    count, notes = Counter(found), index.notes
-    commonest, most = count.most_common(1)[0] if found else ("", 0)
-    nearly_all_alike = 2 * most > len(found) > 2 and len(count) <= 2
+    """Return the index with the fingerprint of every recording, and with one ``group_id`` per patient."""
+    with ThreadPoolExecutor() as pool:
+        # Threads help with remote files. Packed data already have their fingerprints, and may have millions of cases.
+        map_chunks = map if all(case.recording for case in index.cases) else pool.map
+        chunk_size = 1 + len(index.cases) // _NUM_CHUNKS  # one task per case would cost more than a cache lookup
+        chunks = (index.cases[start : start + chunk_size] for start in range(0, len(index.cases), chunk_size))
+        chunk_fingerprints = map_chunks(lambda cases: list(map(video_fingerprint, cases)), chunks)
+        fingerprints = [key for keys in chunk_fingerprints for key in keys]
+    counts = Counter(fingerprints)
+    notes = index.notes
+    commonest, commonest_count = counts.most_common(1)[0] if fingerprints else ("", 0)
+    nearly_all_alike = 2 * commonest_count > len(fingerprints) > 2 and len(counts) <= 2
     if commonest and nearly_all_alike and all(case.split is None for case in index.cases):
-        # as one patient, they would leave too few patients to divide, as in data made up for trials
-        count[commonest] = 0
-        note = f"{most} of {len(found)} cases hold the same recording: the result says nothing about others"
+        # Typical of toy data. Merging these cases would leave too few patients to split, so the fingerprint is dropped.
+        counts[commonest] = 0
+        note = (
+            f"{commonest_count} of {len(fingerprints)} cases hold the same recording: "
+            "the result says nothing about others"
+        )
         notes = (*notes, Flaw.UNKNOWN_PATIENTS.mark(note))
-    cases, doubtful = [], {key: number for key, number in count.items() if number != 1}
-    for case, key in zip(index.cases, found, strict=True):
-        recording = "" if key in doubtful and (not doubtful[key] or is_blank(case)) else key
+    repeated = {key: count for key, count in counts.items() if count != 1}
+    cases = []
+    for case, key in zip(index.cases, fingerprints, strict=True):
+        is_uninformative = key in repeated and (repeated[key] == 0 or is_blank(case))
+        recording = "" if is_uninformative else key
         cases.append(case if case.recording == recording else replace_fields(case, recording=recording))
     index = dataclasses.replace(index, cases=tuple(cases), notes=notes)
-    index = _add_aliases(_without_false_patients(_without_false_studies(index)))
-    exact_copies = _pair_up([case for case in index.cases if case.recording in doubtful], lambda case: [case.recording])
-    index = _join(index, exact_copies, "are the same recording")
-    index = _join(index, _pair_up(index.cases, lambda case: [case.study_uid]), "are of the same study")
+    index = _add_aliases(_split_placeholder_patients(_drop_placeholder_studies(index)))
+    exact_copies = _pair_by_key(
+        [case for case in index.cases if case.recording in repeated], lambda case: [case.recording]
+    )
+    index = _merge_patients(index, exact_copies, "are the same recording")
+    index = _merge_patients(index, _pair_by_key(index.cases, lambda case: [case.study_uid]), "are of the same study")
     listed = index.cases
-    index = _join(index, _pair_up(listed, list_ids), "have the same patient identifier")
-    index = _join(index, pair_across_issuers(index.cases), "have the same PatientID, with and without an issuer")
-    index = _join_near_copies(index)
+    index = _merge_patients(index, _pair_by_key(listed, list_ids), "have the same patient identifier")
+    index = _merge_patients(
+        index, pair_across_issuers(index.cases), "have the same PatientID, with and without an issuer"
+    )
+    index = _merge_near_copies(index)
     if index.cases is listed:
         return index
     cases = [
-        now if now.group_id == then.group_id else replace_fields(now, listed_group=then.listed_group or then.group_id)
-        for now, then in zip(index.cases, listed, strict=True)
+        merged
+        if merged.group_id == original.group_id
+        else replace_fields(merged, listed_group=original.listed_group or original.group_id)
+        for merged, original in zip(index.cases, listed, strict=True)
     ]
     return dataclasses.replace(index, cases=tuple(cases))
 
 
 def restore_listed_groups(cases: Iterable[Case]) -> tuple[Case, ...]:
-    """Return cases with the groups by which releases up to 0.8.0 know them: not joined by aliases or near copies."""
+    """Return the cases with their groups as in releases up to 0.8.0, which did not merge by aliases or near copies."""
     return tuple(replace_fields(case, group_id=case.listed_group) if case.listed_group else case for case in cases)
 
 
 def may_depend_on_key(cases: Sequence[Case]) -> bool:
-    """Whether ids that look like pseudonyms may be some. In data without identifiers, they are the user's own codes."""
+    """Whether some ids may be pseudonyms, and so depend on the key. Without identifiers, they only look like some."""
     videos = (video for case in cases for video in (case, *case.clips))
     return any(is_pseudonym(case.case_id) or is_pseudonym(case.group_id) for case in cases) and any(
         video.study_uid or has_dicom_header(video) or list_identifying_cells(video) for video in videos
@@ -117,7 +132,7 @@ def may_depend_on_key(cases: Sequence[Case]) -> bool:
 
 
 def name_cases_stably(cases: Sequence[Case]) -> list[str]:
-    """Return a name for each case that is the same with every key, as splits must be. It reaches no output.
+    """Return a name for each case that is independent of the pseudonym key, as splits must be. It is never shown.
 
     A pseudonym is replaced by the case's recording, which shards keep too, or by its index if that is unknown.
     """
@@ -130,143 +145,154 @@ def name_cases_stably(cases: Sequence[Case]) -> list[str]:
 
 
 def name_groups_stably(cases: Sequence[Case]) -> list[str]:
-    """Return each case's group. A pseudonym is replaced by the least stable name of the patient's cases."""
+    """Return each case's group name. A pseudonym is replaced by the smallest stable name of the patient's cases."""
     if not may_depend_on_key(cases):
         return [case.group_id for case in cases]
-    least: dict[str, str] = {}
+    smallest_names: dict[str, str] = {}
     for case, name in zip(cases, name_cases_stably(cases), strict=True):
-        least[case.group_id] = min(name, least.get(case.group_id, name))
-    return ["~" + least[case.group_id] if is_pseudonym(case.group_id) else case.group_id for case in cases]
+        smallest_names[case.group_id] = min(name, smallest_names.get(case.group_id, name))
+    return ["~" + smallest_names[case.group_id] if is_pseudonym(case.group_id) else case.group_id for case in cases]
 
 
-def _without_false_studies(index: Index) -> Index:
-    """Forget a study that an anonymiser has written into the recordings of many patients."""
+def _drop_placeholder_studies(index: Index) -> Index:
+    """Clear a study UID that an anonymiser has written into the recordings of many patients."""
     patients: dict[str, set[str]] = {}
     for case in index.cases:
         if case.study_uid and case.group_id != case.case_id:
             patients.setdefault(case.study_uid, set()).add(case.group_id)
-    false = {study: len(groups) for study, groups in patients.items() if len(groups) > MOST_SPELLINGS}
-    if not false:
+    placeholder_studies = {study: len(groups) for study, groups in patients.items() if len(groups) > MOST_SPELLINGS}
+    if not placeholder_studies:
         return index
-    cases = tuple(replace_fields(case, study_uid="") if case.study_uid in false else case for case in index.cases)
-    told = f"{max(false.values())} patients have the same StudyInstanceUID, which is not taken for one study"
-    return dataclasses.replace(index, cases=cases, notes=(*index.notes, Remark("note", told)))
+    cases = tuple(
+        replace_fields(case, study_uid="") if case.study_uid in placeholder_studies else case for case in index.cases
+    )
+    message = (
+        f"{max(placeholder_studies.values())} patients have the same StudyInstanceUID, which is not taken for one study"
+    )
+    return dataclasses.replace(index, cases=cases, notes=(*index.notes, Remark("note", message)))
 
 
-def _without_false_patients(index: Index) -> Index:
-    """Take each study for a patient if a placeholder for their ids leaves too few patients to divide.
+def _split_placeholder_patients(index: Index) -> Index:
+    """Treat each study as a patient if a placeholder patient id leaves too few patients to split.
 
     Otherwise all who have the placeholder stay one patient, which keeps every one of them on one side of a split.
     """
     patients: set[str] = set()
     for case in index.cases:
         patients.add(case.group_id)
-        if len(patients) >= _FEWEST_PATIENTS:
+        if len(patients) >= _MIN_PATIENTS:
             return index
-    cases, firsts = [], dict[object, str]()
+    cases = []
+    first_case_ids: dict[object, str] = {}
     for case in index.cases:
         if has_code(case.notes, CineInfo.PLACEHOLDER):
             paths = case.streams["video"].paths
             files = os.path.commonpath(paths) if paths else case.case_id  # the slices of a stack share it
-            notes = tuple(_BY_STUDY if as_remark(note).code == CineInfo.PLACEHOLDER else note for note in case.notes)
-            group = firsts.setdefault(case.study_uid or files, case.case_id)
+            notes = tuple(
+                _GROUPED_BY_STUDY_NOTE if as_remark(note).code == CineInfo.PLACEHOLDER else note for note in case.notes
+            )
+            group = first_case_ids.setdefault(case.study_uid or files, case.case_id)
             case = dataclasses.replace(case, group_id=group, notes=notes)
         cases.append(case)
     return dataclasses.replace(index, cases=tuple(cases))
 
 
 def _add_aliases(index: Index) -> Index:
-    """Add the cells of patient columns to the aliases, and drop the aliases that an anonymiser has given to most.
+    """Add the cells of patient columns to the aliases, and drop placeholders: aliases that most patients share.
 
     The data set's own name for a patient is an alias too, so that a run recognises it in a column of other data.
     """
     columns = sorted(filter(names_patients, set[str]().union(*(case.metadata for case in index.cases))))
-    is_named = any(case.group_id != case.case_id for case in index.cases)
-    aliases = [_list_aliases(case, columns, is_named) for case in index.cases]
-    groups: dict[str, set[str]] = {}
-    for case, own in zip(index.cases, aliases, strict=True):
-        for alias in own:
-            if is_named or alias in case.aliases:
-                groups.setdefault(alias, set()).add(case.group_id)
-    patients = len({case.group_id for case in index.cases})
-    most = max(1, min(patients - 1, max(MOST_SPELLINGS, patients // 2)))
-    most_with_trait = min(most, MOST_SPELLINGS)
-    false = {
-        alias for alias, own in groups.items() if len(own) > (most_with_trait if alias.startswith(TRAIT) else most)
+    has_patient_ids = any(case.group_id != case.case_id for case in index.cases)
+    aliases = [_list_aliases(case, columns, has_patient_ids) for case in index.cases]
+    groups_by_alias: dict[str, set[str]] = {}
+    for case, case_aliases in zip(index.cases, aliases, strict=True):
+        for alias in case_aliases:
+            if has_patient_ids or alias in case.aliases:
+                groups_by_alias.setdefault(alias, set()).add(case.group_id)
+    num_patients = len({case.group_id for case in index.cases})
+    max_groups = max(1, min(num_patients - 1, max(MOST_SPELLINGS, num_patients // 2)))
+    max_groups_per_trait = min(max_groups, MOST_SPELLINGS)
+    placeholders = {
+        alias
+        for alias, groups in groups_by_alias.items()
+        if len(groups) > (max_groups_per_trait if alias.startswith(TRAIT) else max_groups)
     }
     cases = tuple(
-        replace_fields(case, aliases=tuple(sorted(own - false))) if own else case
-        for case, own in zip(index.cases, aliases, strict=True)
+        replace_fields(case, aliases=tuple(sorted(case_aliases - placeholders))) if case_aliases else case
+        for case, case_aliases in zip(index.cases, aliases, strict=True)
     )
     note = Remark(
         "note", "most patients have the same identifier in a header or column, which is not taken for one patient"
     )
-    has_false_ids = not all(alias.startswith(TRAIT) for alias in false)
+    has_false_ids = not all(alias.startswith(TRAIT) for alias in placeholders)
     return dataclasses.replace(index, cases=cases, notes=(*index.notes, note) if has_false_ids else index.notes)
 
 
-def _list_aliases(case: Case, columns: Sequence[str], is_named: bool) -> set[str]:
+def _list_aliases(case: Case, columns: Sequence[str], has_patient_ids: bool) -> set[str]:
     """Return the identifiers of a case's patient. ``P-01``, ``p1`` and ``P 1.0`` in one column are the same."""
     aliases = set(case.aliases)
-    if case.streams["video"].paths and not case.aliases and names_its_patient(case):
+    if case.streams["video"].paths and not case.aliases and has_patient_id(case):
         aliases.add(f"patient={case.group_id}")
     for column in columns:
         cell = case.metadata.get(column, "")
-        if not names_nobody(cell):
+        if not is_placeholder_id(cell):
             words = re.findall(r"\d+|[^\W\d_]+", re.sub(r"\.0+$", "", cell.casefold()))
             aliases.add(f"{keep_letters(column)}:{' '.join(word.lstrip('0') for word in words)}")
-            if not is_named and column == columns[0]:
+            if not has_patient_ids and column == columns[0]:
                 aliases.add(f"patient={cell}")
     return aliases
 
 
-def _join_near_copies(index: Index) -> Index:
-    """Sketch the videos, and join near copies. Packed data were joined before, and generated videos have no files."""
+def _merge_near_copies(index: Index) -> Index:
+    """Merge the patients of near copies. Packed data were merged before packing, and synthetic videos have no files."""
     if index.synthetic or not any(case.streams["video"].paths for case in index.cases):
         return index
     sketches = sketch_cases(index.cases)
     cases = tuple(replace_fields(case, sketch=sketch) for case, sketch in zip(index.cases, sketches, strict=True))
-    copies = find_copied_cases(cases, list(map(names_its_patient, cases)))
-    if copies.misleading:  # another data set could not tell its own subjects from these
+    copies = find_copied_cases(cases, list(map(has_patient_id, cases)))
+    if copies.misleading:  # these sketches would also match unrelated subjects in another data set
         cases = tuple(
-            replace_fields(case, sketch="") if place in copies.misleading else case for place, case in enumerate(cases)
+            replace_fields(case, sketch="") if position in copies.misleading else case
+            for position, case in enumerate(cases)
         )
-    pairs = ((cases[one], cases[other]) for one, other in copies.pairs)
-    joined = _join(dataclasses.replace(index, cases=cases), pairs, "are near copies")
-    before, after = (len({case.group_id for case in each.cases}) for each in (index, joined))
-    if after < min(_FEWEST_PATIENTS, before) and 2 * after < before:  # as in data made up for trials
+    pairs = ((cases[first], cases[second]) for first, second in copies.pairs)
+    joined = _merge_patients(dataclasses.replace(index, cases=cases), pairs, "are near copies")
+    patients_before = len({case.group_id for case in index.cases})
+    patients_after = len({case.group_id for case in joined.cases})
+    if patients_after < min(_MIN_PATIENTS, patients_before) and 2 * patients_after < patients_before:  # toy data
         note = "nearly all cases look the same, so copies cannot be told: the result says nothing about other videos"
         return dataclasses.replace(index, notes=(*index.notes, Flaw.UNKNOWN_PATIENTS.mark(note)))
     return joined
 
 
-def _join(index: Index, pairs: Iterable[tuple[Case, Case]], reason: str) -> Index:
-    """Give the cases of each pair, and all others of their patients, the group of the first."""
-    groups: dict[str, str] = {}  # group → the group that it is the same as
+def _merge_patients(index: Index, pairs: Iterable[tuple[Case, Case]], reason: str) -> Index:
+    """Merge the two patients of each pair under the group of the first (union-find), and add a note with the reason."""
+    parents: dict[str, str] = {}  # group → the group that it is the same as
 
-    def find(group: str) -> str:
-        while group in groups:
-            groups[group] = groups.get(groups[group], groups[group])  # keeps the chains short
-            group = groups[group]
+    def find_root(group: str) -> str:
+        while group in parents:
+            parents[group] = parents.get(parents[group], parents[group])  # keeps the chains short
+            group = parents[group]
         return group
 
-    joined = []
+    merged_pairs = []
     for first, case in pairs:
-        if find(first.group_id) != find(case.group_id):
-            groups[find(case.group_id)] = find(first.group_id)
-            joined.append(f"{first.case_id} and {case.case_id}")
-    if not joined:
+        if find_root(first.group_id) != find_root(case.group_id):
+            parents[find_root(case.group_id)] = find_root(first.group_id)
+            merged_pairs.append(f"{first.case_id} and {case.case_id}")
+    if not merged_pairs:
         return index
-    more = f" (and {len(joined) - 1} more such pairs)" if len(joined) > 1 else ""
-    note = Remark("note", f"{joined[0]}{more} {reason}: they count as one patient")
-    cases = tuple(replace_fields(case, group_id=find(case.group_id)) for case in index.cases)
+    more = f" (and {len(merged_pairs) - 1} more such pairs)" if len(merged_pairs) > 1 else ""
+    note = Remark("note", f"{merged_pairs[0]}{more} {reason}: they count as one patient")
+    cases = tuple(replace_fields(case, group_id=find_root(case.group_id)) for case in index.cases)
     return dataclasses.replace(index, cases=cases, notes=(*index.notes, note))
 
 
-def _pair_up(cases: Iterable[Case], list_keys: Callable[[Case], Iterable[str]]) -> Iterator[tuple[Case, Case]]:
+def _pair_by_key(cases: Iterable[Case], list_keys: Callable[[Case], Iterable[str]]) -> Iterator[tuple[Case, Case]]:
     """Yield pairs: the first case with a key, and each later case that shares it. Empty keys do not count."""
-    first: dict[str, Case] = {}
+    first_by_key: dict[str, Case] = {}
     for case in cases:
         for key in list_keys(case):
-            if key and first.setdefault(key, case) is not case:
-                yield first[key], case
+            if key and first_by_key.setdefault(key, case) is not case:
+                yield first_by_key[key], case

@@ -1,9 +1,9 @@
-"""From a data set to the cases of a run.
+"""Index a data set, and turn it into the splits of a run.
 
-- `index_data` asks the data set's plugin for its cases, checks their targets, and recognises their patients.
-- `open_data` scans the masks of these cases, splits them into training, validation and test, and checks the parts.
+- `index_data` gets the cases from the data set's plugin, checks their targets, and groups them by patient.
+- `open_data` scans the masks of these cases, splits them into training, validation and test, and checks the splits.
 
-``data check`` needs no torch, so only the functions in which processes work together import it.
+``data check`` must work without torch, so only the functions that coordinate several processes import it.
 """
 
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -14,23 +14,23 @@ from typing import TYPE_CHECKING, Any
 
 from medvid.cohort.accounting import describe_unread_files
 from medvid.cohort.concealing import conceal_ids, has_identifiers, reveal_paths
-from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign_reader, warn_of_empty_masks
+from medvid.cohort.contents import MAX_SCANNED_MASKS, Content, MaskScanner, has_third_party_reader, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.earlier_ids import find_shown_ids
 from medvid.cohort.fields import convert_fields
-from medvid.cohort.identifiers import holds_dicom
+from medvid.cohort.identifiers import contains_dicom
 from medvid.cohort.identity import identify, may_depend_on_key
-from medvid.cohort.known_files import load_facts, remembering_files, store_facts
+from medvid.cohort.known_files import load_file_cache, open_file_cache, store_file_cache
 from medvid.cohort.new_data import NewData
 from medvid.cohort.notes import case_notes, refuse_guesses
 from medvid.cohort.partial import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
-from medvid.cohort.parts import Data, Splits, require_two_answers
+from medvid.cohort.parts import Data, Splits, require_two_classes
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
 from medvid.cohort.splits import (
     describe_missing_classes,
-    describe_shared,
-    drop_learnt_tests,
-    find_shared,
+    describe_overlap_ids,
+    drop_seen_test_patients,
+    find_overlap_ids,
     fixes_parts,
     split_cases,
     split_usable_cases,
@@ -64,20 +64,25 @@ if TYPE_CHECKING:
     from accelerate import Accelerator
 
 
-def index_data(composed: ResolvedConfig, resumed: Path | None = None) -> Index:
-    """Index the data set that a run's settings name, as `index_dataset` does. Plan and training share the result.
+def index_data(resolved: ResolvedConfig, resumed: Path | None = None) -> Index:
+    """Index the data set of a configuration with `index_dataset`. The result is cached for planning and training.
 
-    A run that is ``resumed`` keeps its ids, and a new run of an experiment takes those of the others.
+    A ``resumed`` run keeps its case ids, and a new run of an experiment uses the ids of the experiment's other runs.
     """
-    config = composed.config
+    config = resolved.config
     root = located(config.data_root) if config.data_root else None
-    arguments = composed.dataset, root, config.dataset.config, composed.loss.unlabelled, config.split.keep_ids
-    read = keep_folders(config.split.keep_folders)(partial(index_dataset, *arguments, given=composed.given_data))
+    arguments = resolved.dataset, root, config.dataset.config, resolved.loss.unlabelled, config.split.keep_ids
+    read = keep_folders(config.split.keep_folders)(partial(index_dataset, *arguments, given=resolved.given_data))
     key = (*arguments, config.split.keep_folders)
     index = reused(key, read)
     experiment = get_experiment_folder()
-    runs = [StoredRun(resumed)] if resumed else StoredRun.find(experiment) if experiment else []
-    if not (shown := find_shown_ids(index, runs)):
+    runs: Sequence[StoredRun] = []
+    if resumed:
+        runs = [StoredRun(resumed)]
+    elif experiment:
+        runs = StoredRun.find(experiment)
+    shown = find_shown_ids(index, runs)
+    if not shown:
         return index
     return reused((key, shown), lambda: read(shown=shown))
 
@@ -99,14 +104,14 @@ def index_dataset(
         root: its folder, file or URL; None if it is generated.
         settings: its own settings, ``dataset.…``.
         unlabelled: whether to also list the videos without annotation, if the data set can.
-        keep_ids: whether ids that identify a patient get no pseudonyms.
-        given: the path that the user gave. If ``root`` was found below it, the files beside that are counted.
-        shown: see `conceal_ids`.
+        keep_ids: whether to skip the pseudonymisation of ids that identify a patient.
+        user_path: the path that the user gave. If ``root`` was found below it, files outside ``root`` are reported.
+        shown: the pseudonyms of ids that must stay unchanged; see `conceal_ids`.
 
     Raises:
         DataError: there is no usable case, a case id occurs twice, a target is invalid, or the files are ambiguous.
     """
-    with remembering_files(root):
+    with open_file_cache(root):
         index = _list_cases(spec, root, settings, unlabelled)
         if isinstance(root, Path):
             unread = describe_unread_files(index, root, spec.name, given)
@@ -115,11 +120,12 @@ def index_dataset(
 
 
 def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool) -> Index:
-    new = NewData.get_current()
-    needs_labels = new is None or bool(new.outputs)  # videos that are only predicted on need none
+    new_data = NewData.get_current()
+    needs_labels = new_data is None or bool(new_data.outputs)  # videos that are only predicted on need none
     if needs_labels and isinstance(root, Path):
         refuse_part(registry(), root, [spec])
-    function, expected = f"The data set {spec.name!r} ({spec.index})", "medvid_core.Index(cases=…, outputs=…)"
+    function = f"The data set {spec.name!r} ({spec.index})"
+    expected = "medvid_core.Index(cases=…, outputs=…)"
     index = Index(cases=(), outputs=())
     try:
         listed: Index = require(call(spec.index, "root, config", root, settings), Index, function, expected)
@@ -131,8 +137,8 @@ def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlab
         index = replace(index, notes=(*index.notes, *case_notes(index.cases)))
         if needs_labels:
             refuse_guesses(index.notes, settings)
-    except DataError as error:  # nothing has been concealed yet
-        if has_identifiers(index) or (isinstance(root, Path) and holds_dicom(root)):
+    except DataError as error:  # nothing has been pseudonymised yet, so the message may contain identifiers
+        if has_identifiers(index) or (isinstance(root, Path) and contains_dicom(root)):
             mark_identifying(error)
         raise
     if unlabelled and spec.unlabelled:
@@ -144,26 +150,30 @@ def _identify_with_unlabelled(index: Index, all_videos: Index) -> Index:
     """Return an index with the videos without annotation that training may learn from."""
     # A video that is meant for validation or test is not trained on, whether it is annotated or not.
     trainable = tuple(replace(case, split=None) for case in all_videos.cases if case.split in (None, "train"))
-    both = add_unannotated(index, replace(all_videos, cases=trainable))
-    return replace(both, cases=both.cases[: len(index.cases)], unlabelled=both.cases[len(index.cases) :])
+    combined = add_unannotated(index, replace(all_videos, cases=trainable))
+    return replace(combined, cases=combined.cases[: len(index.cases)], unlabelled=combined.cases[len(index.cases) :])
 
 
 def add_unannotated(index: Index, all_videos: Index) -> Index:
     """Append the videos without annotation to the cases, and recognise the patients of both kinds together."""
     ids = {case.case_id for case in index.cases}
-    others = {case.case_id: drop_masks(case) for case in all_videos.cases if case.case_id not in ids}
+    unannotated_cases = {case.case_id: drop_masks(case) for case in all_videos.cases if case.case_id not in ids}
     if all_videos.paths:  # these are named by pseudonyms, so an annotated video has another id among them
         annotated = {case.streams["video"] for case in index.cases}
-        others = {case_id: case for case_id, case in others.items() if case.streams["video"] not in annotated}
-    skipped = {case_id: reason for case_id, reason in index.skipped.items() if case_id not in others}
-    unannotated = index.unannotated.difference(others)
-    return identify(replace(index, cases=(*index.cases, *others.values()), skipped=skipped, unannotated=unannotated))
+        unannotated_cases = {
+            case_id: case for case_id, case in unannotated_cases.items() if case.streams["video"] not in annotated
+        }
+    skipped = {case_id: reason for case_id, reason in index.skipped.items() if case_id not in unannotated_cases}
+    unannotated = index.unannotated.difference(unannotated_cases)
+    return identify(
+        replace(index, cases=(*index.cases, *unannotated_cases.values()), skipped=skipped, unannotated=unannotated)
+    )
 
 
 def find_loose_videos(path: Path, settings: Sequence[str] = (), **options: Any) -> Index:
-    """Return the videos at a path whose layout no data set knows, and the reason for each one that cannot be read.
+    """Index the videos at a path that has no known layout. ``skipped`` has the reason for each unreadable one.
 
-    The ``settings`` may hold ``dataset.stills``. It goes to `DatasetSpec.loose` with the ``options``, as ``chosen``.
+    ``settings`` may contain ``dataset.stills``, which is passed to `DatasetSpec.loose` as ``chosen``, with ``options``.
 
     Raises:
         DataError: there are none. ConfigError: no installed plugin looks for videos.
@@ -172,27 +182,27 @@ def find_loose_videos(path: Path, settings: Sequence[str] = (), **options: Any) 
     if not loose:
         raise ConfigError(f"No installed data set reads {path}. Type: {install_command('medvid-standard')}")
     options |= parse_loose_settings(settings) or {}
-    with remembering_files(path):
-        found = resolve(loose)(path, **options)
-    return found if isinstance(found, Index) else Index(cases=tuple(found[0]), outputs=(), skipped=found[1])
+    with open_file_cache(path):
+        result = resolve(loose)(path, **options)
+    return result if isinstance(result, Index) else Index(cases=tuple(result[0]), outputs=(), skipped=result[1])
 
 
 def check_processes_have_same_data(accelerator: Accelerator, cases: Sequence[Case]) -> None:
-    """Refuse processes whose cases or pseudonym keys differ, because they would mix up their shares of the work.
+    """Check that all processes have the same cases and pseudonym key; otherwise their shards of the work would not fit.
 
     Raises:
         ConfigError: they differ.
     """
     from medvid_core.runtime.processes import create_waiting_group, gather_results
 
-    processes = accelerator.num_processes
-    if processes == 1:
+    num_processes = accelerator.num_processes
+    if num_processes == 1:
         return
     key = key_fingerprint() if may_depend_on_key(cases) else ""
-    data = hash_of_texts(
+    data_hash = hash_of_texts(
         f"{case.case_id!a} {case.frames} {case.recording} {sorted(case.targets.items())!a}" for case in cases
     )
-    variants = gather_results({data + key: key}, processes, create_waiting_group(processes))
+    variants = gather_results({data_hash + key: key}, num_processes, create_waiting_group(num_processes))
     if len(set(variants.values())) > 1:
         raise ConfigError(f"The processes have different pseudonym keys. Set {KEY_FILE} to a file that all share.")
     if len(variants) > 1:
@@ -201,28 +211,29 @@ def check_processes_have_same_data(accelerator: Accelerator, cases: Sequence[Cas
 
 @collector_paused()
 def open_data(
-    composed: ResolvedConfig,
+    resolved: ResolvedConfig,
     index: Index | None = None,
     prepared: Mapping[str, Case] | None = None,
     recorded: Mapping[str, Sequence[str]] | None = None,
 ) -> Data:
     """Split a data set into training, validation and test. Cases keep their masks only if the model predicts masks.
 
-    Cases whose masks cannot be used, or that could not be preprocessed, are left out before the split is made. A file
-    of folds, and the split of a resumed run, stay as they are, without those cases.
+    Cases whose masks cannot be used, or that could not be preprocessed, are excluded before splitting. A file of folds
+    and the splits of a resumed run are kept, minus those cases.
 
     Args:
-        composed: the settings of the run.
-        index: the indexed data set, or None to index it here. Cases in its ``skipped`` are left out.
+        resolved: the configuration of the run.
+        index: the indexed data set, or None to index it here. Cases in its ``skipped`` are excluded.
         prepared: the preprocessed cases, by id; None if they are not preprocessed, or not yet.
-        recorded: for a resumed run, the case ids of each part.
+        recorded_splits: for a resumed run, the case ids of each split.
 
     Raises:
-        DataError: see `index_dataset`, `find_damaged_masks`, `split_usable_cases` and `check_parts`.
+        DataError: see `index_dataset`, `find_damaged_masks`, `split_usable_cases` and `check_splits`.
     """
-    config, recorded = composed.config, recorded or {}
-    index = index_data(composed) if index is None else index
-    outputs = composed.outputs(index.outputs)
+    config = resolved.config
+    recorded = recorded or {}
+    index = index_data(resolved) if index is None else index
+    outputs = resolved.outputs(index.outputs)
     predicts_masks = masks_of(outputs) is not None
     random_split = not config.split.file and not fixes_parts(index.cases)
 
@@ -232,27 +243,30 @@ def open_data(
     if predicts_masks:
         index = replace(index, skipped={**index.skipped, **find_damaged_masks(contents)})
 
-    # 2. Split the cases. Validation and test are scored by the masks that people drew, if there are any.
-    splits, unusable = split_usable_cases(composed, index, prepared, recorded, outputs, contents)
+    # 2. Split the cases. Validation and test are scored against manual masks, if there are any.
+    splits, unusable = split_usable_cases(resolved, index, prepared, recorded, outputs, contents)
     shared: tuple[str, ...] = ()
     if not recorded:
-        splits = drop_learnt_tests(splits, composed, index.cases)
-        shared = find_shared([case for case in index.cases if case.case_id not in index.skipped], splits, config.split)
+        splits = drop_seen_test_patients(splits, resolved, index.cases)
+        shared = find_overlap_ids(
+            [case for case in index.cases if case.case_id not in index.skipped], splits, config.split
+        )
     usable = [case for cases in splits.values() for case in cases]
-    if drawn_only := scores_drawn_only(usable, config.evaluate.model_labelled):
+    drawn_only = scores_drawn_only(usable, config.evaluate.model_labelled)
+    if drawn_only:
         splits = _drop_held_out_model_labels(splits)
 
-    # 3. Refuse parts that are of no use, and say what the others lack.
-    check_parts(splits, outputs, contents, learns=config.train.max_steps != 0)
+    # 3. Reject useless splits, and note what the others lack.
+    check_splits(splits, outputs, contents, learns=config.train.max_steps != 0)
     notes = describe_missing_classes(splits, outputs, contents, random_split) if contents else []
-    notes += describe_shared(shared)
+    notes += describe_overlap_ids(shared)
     if predicts_masks:
         notes += _describe_unlabelled_frames(index.cases)
         notes += mask_notes(usable, drawn_only)
         notes += warn_of_empty_masks(index.cases, contents, config.dataset.config)
         notes += warn_of_partial_classes(index.cases, contents, outputs, config.train.partial_classes)
     else:
-        splits = {part: list(map(drop_masks, cases)) for part, cases in splits.items()}
+        splits = {split: list(map(drop_masks, cases)) for split, cases in splits.items()}
 
     # 4. Add the videos without annotation, which are indexed only if the loss learns from them.
     splits["train"] += _select_unlabelled(index, splits, prepared, recorded)
@@ -260,59 +274,61 @@ def open_data(
 
 
 def _choose_outputs_to_scan(index: Index, predicted: Sequence[OutputSpec], random_split: bool) -> Sequence[OutputSpec]:
-    """Return all outputs of the data if any part is chosen at random, so that every model gets the same split."""
-    has_validation_part = any(case.split == "val" for case in index.cases)
-    return index.outputs if random_split or not has_validation_part else predicted
+    """Return all outputs of the data if any split is sampled, so that every model gets the same splits."""
+    has_validation_split = any(case.split == "val" for case in index.cases)
+    return index.outputs if random_split or not has_validation_split else predicted
 
 
 def _describe_unlabelled_frames(cases: Sequence[Case]) -> list[str]:
-    masks, frames = sum(case.mask_count for case in cases), sum(case.frames for case in cases)
+    masks = sum(case.mask_count for case in cases)
+    frames = sum(case.frames for case in cases)
     return [f"{masks:,} of {frames:,} frames have masks; the others are unlabelled"] if masks < frames else []
 
 
 def _drop_held_out_model_labels(splits: Splits) -> Splits:
-    """Return the parts without the model-labelled masks of validation and test.
+    """Return the splits without the model-labelled masks of validation and test.
 
     Raises:
-        DataError: one of these parts has no other annotation.
+        DataError: one of these splits has no other annotation.
     """
-    for part in ("test", "val"):
-        if splits[part] and all(case.only_model_labelled for case in splits[part]):
+    for split in ("test", "val"):
+        if splits[split] and all(case.only_model_labelled for case in splits[split]):
             raise DataError(
-                f"None of the {len(splits[part])} {part} case(s) has a drawn mask. Draw or correct a frame in some, "
+                f"None of the {len(splits[split])} {split} case(s) has a drawn mask. Draw or correct a frame in some, "
                 f"divide the cases differently, or {SCORE_THEM}."
             )
     return {
-        part: cases if part == "train" else [case.drop_model_labels() for case in cases]
-        for part, cases in splits.items()
+        split: cases if split == "train" else [case.drop_model_labels() for case in cases]
+        for split, cases in splits.items()
     }
 
 
-def check_parts(
+def check_splits(
     splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str, Content], learns: bool = True
 ) -> None:
-    """Refuse a part without annotation and, if a model learns from them, only one answer or only empty masks.
+    """Check that every split is annotated and, if the model ``learns``, that it has two classes or a non-empty mask.
 
     Raises:
-        DataError: naming the part, and what to do.
+        DataError: the message names the split and the remedy.
     """
-    for part, cases in splits.items():
+    for split, cases in splits.items():
         if cases and not any(has_target(case, *outputs) for case in cases):
-            named = ", ".join(output.name for output in outputs)
+            output_names = ", ".join(output.name for output in outputs)
             others = sorted({name for case in cases for name in (*case.targets, *case.frame_targets, *case.points)})
             others = [name for name in others if name not in {output.name for output in outputs}]
+            hint = f" (only for {few(others)})" if others else ""
             raise DataError(
-                f"None of the {len(cases)} {part} case(s) is annotated for {named}"
-                f"{f' (only for {few(others)})' if others else ''}. Annotate some, or divide the cases differently: "
+                f"None of the {len(cases)} {split} case(s) is annotated for {output_names}"
+                f"{hint}. Annotate some, or divide the cases differently: "
                 "change their split or, if they have none, split.seed, split.val or split.test."
             )
     if not (learns and contents and splits["train"]):
         return
-    require_two_answers(splits, outputs)
+    require_two_classes(splits, outputs)
     if masks_of(outputs) is None:
         return
     masks = (contents[case.case_id] for case in splits["train"])
-    if not any(any(content.presence) or content.annotated > MOST_MASKS for content in masks):
+    if not any(any(content.presence) or content.annotated > MAX_SCANNED_MASKS for content in masks):
         raise DataError(
             f"The masks of all {len(splits['train'])} training cases are empty: a model would learn to find nothing. "
             "Train on some that contain what it should find."
@@ -334,17 +350,20 @@ def require_readable(training: Sequence[Case]) -> None:
 def try_splitting(
     cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, Content], sampled: bool = False
 ) -> list[Note]:
-    """Split cases as training does by default, and return notes on what the parts and the masks lack.
+    """Split cases as training does by default, and return notes on what the splits and the masks lack.
 
-    If the contents were only ``sampled`` from a few masks, nothing is said about classes that they lack.
+    If the contents were only ``sampled`` from a few masks, missing classes are not reported.
 
     Raises:
-        DataError: they cannot be split, or see `check_parts`.
+        DataError: they cannot be split, or see `check_splits`.
     """
     splits = split_cases(cases, SplitConfig(), outputs=outputs, contents=contents)
     drawn_only = scores_drawn_only(cases, model_labelled=False)
-    check_parts(_drop_held_out_model_labels(splits) if drawn_only else splits, outputs, contents, learns=not sampled)
-    notes: list[Note] = [*describe_shared(find_shared(cases, splits, SplitConfig())), *mask_notes(cases, drawn_only)]
+    check_splits(_drop_held_out_model_labels(splits) if drawn_only else splits, outputs, contents, learns=not sampled)
+    notes: list[Note] = [
+        *describe_overlap_ids(find_overlap_ids(cases, splits, SplitConfig())),
+        *mask_notes(cases, drawn_only),
+    ]
     if not sampled:
         notes += describe_missing_classes(splits, outputs, contents, not fixes_parts(cases))
         notes += warn_of_partial_classes(cases, contents, outputs)
@@ -353,20 +372,20 @@ def try_splitting(
 
 
 def _select_unlabelled(
-    index: Index, splits: Splits, prepared: Mapping[str, Case] | None, recorded: Mapping[str, Sequence[str]]
+    index: Index, splits: Splits, prepared: Mapping[str, Case] | None, recorded_splits: Mapping[str, Sequence[str]]
 ) -> list[Case]:
     """Return the videos without annotation to train on. Those of validation and test patients are left out."""
-    trained = set(recorded.get("train", ()))
+    training_ids = set(recorded_splits.get("train", ()))
     return [
         case if prepared is None else prepared[case.case_id]
         for case in exclude_held_out(index.unlabelled, [*splits["val"], *splits["test"]])
-        if (prepared is None or case.case_id in prepared) and (not recorded or case.case_id in trained)
+        if (prepared is None or case.case_id in prepared) and (not recorded_splits or case.case_id in training_ids)
     ]
 
 
 @collector_paused()
 def scan_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[str, Content]:
-    """Return the classes that each case holds, by case id. Each process reads a share of the masks for all."""
+    """Return the content of each case, by case id. In a distributed run, each process scans one shard of the masks."""
     from torch import distributed
 
     from medvid_core.runtime.processes import create_waiting_group, gather_results
@@ -374,36 +393,40 @@ def scan_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[
     if masks_of(outputs) is None:
         return dict(zip([case.case_id for case in cases], Content.of_each(cases, outputs), strict=True))
     is_distributed = distributed.is_available() and distributed.is_initialized()
-    processes = distributed.get_world_size() if is_distributed else 1
-    rank = distributed.get_rank() if processes > 1 else 0
-    group, share = create_waiting_group(processes), cases[rank::processes]
-    scanner = MaskScanner(share, outputs)
+    num_processes = distributed.get_world_size() if is_distributed else 1
+    rank = distributed.get_rank() if num_processes > 1 else 0
+    group = create_waiting_group(num_processes)
+    shard = cases[rank::num_processes]
+    scanner = MaskScanner(shard, outputs)
     with Progress(enabled=rank == 0) as progress:
-        ids: Iterable[str] = [case.case_id for case in share]
+        ids: Iterable[str] = [case.case_id for case in shard]
         if scanner.unread:
             progress.say(f"looking  at the masks of {counted(len(cases), 'case')}", "once")
-            ids = (case.case_id for case in progress.track(share, "masks"))
+            ids = (case.case_id for case in progress.track(shard, "masks"))
         contents = dict(zip(ids, scanner.scan(), strict=True))
-    if processes > 1:
-        contents = gather_results(contents, processes, group)
+    if num_processes > 1:
+        contents = gather_results(contents, num_processes, group)
         Content.remember(contents.values())
     return contents
 
 
 def scan_unknown_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec], root: str | None) -> dict[str, Content]:
-    """Call `scan_contents`, without reading masks that an earlier command has read and that have not changed."""
+    """Call `scan_contents` with a cache on disk, so that unchanged masks are not read again by later commands."""
     readers = {case.streams["mask"].reader: case.streams["mask"] for case in cases if "mask" in case.streams}
-    may_change = any(map(has_foreign_reader, readers.values()))  # its author may correct it between two commands
+    may_change = any(map(has_third_party_reader, readers.values()))  # its author may correct it between two commands
     if not root or masks_of(outputs) is None or may_change:
         return scan_contents(cases, outputs)
-    Content.remember((known := load_facts(root, "masks", Content)).values())
+    cached = load_file_cache(root, "masks", Content)
+    Content.remember(cached.values())
     contents = scan_contents(cases, outputs)
     # the classes of a case's labels may change without its masks, and are added again by the scan
     intact = {
-        each.key: replace(each, classes=frozenset()) for each in contents.values() if each.key and not each.problem
+        content.key: replace(content, classes=frozenset())
+        for content in contents.values()
+        if content.key and not content.problem
     }
-    if intact.keys() - known.keys():
-        store_facts(root, "masks", intact)
+    if intact.keys() - cached.keys():
+        store_file_cache(root, "masks", intact)
     return contents
 
 
@@ -413,7 +436,7 @@ def find_damaged_masks(contents: Mapping[str, Content]) -> dict[str, str]:
     Raises:
         DataError: no others are left.
     """
-    found = {name: content.problem for name, content in contents.items() if content.problem}
-    if found and not any(content.annotated for content in contents.values()):
-        raise DataError(f"The masks of all {len(found)} cases cannot be used: {summarise_failures(found)}.")
-    return found
+    problems = {name: content.problem for name, content in contents.items() if content.problem}
+    if problems and not any(content.annotated for content in contents.values()):
+        raise DataError(f"The masks of all {len(problems)} cases cannot be used: {summarise_failures(problems)}.")
+    return problems

@@ -1,7 +1,7 @@
-"""Keep what was learnt about the files of a data set, so that the next start need not open them again.
+"""A cache on disk for values computed from a data set's files, so that the next command need not open them again.
 
-A fact holds for one `FileVersion`. It is stored under a hash of that version, in one file for each data set in the
-user's cache folder. If that file is lost or cannot be written, a start only takes longer.
+An entry is valid for one `FileVersion`, and is stored under a hash of it. Each data set has one cache file per topic in
+the user's cache folder. If that file is lost or cannot be written, commands only start more slowly.
 """
 
 import hashlib
@@ -24,83 +24,87 @@ from medvid_core.plugins import registry
 from medvid_core.remarks import Note
 
 FEWEST = 100
-"""Fewer facts are learnt again in a moment, so they leave nothing in the cache."""
+"""Fewer entries than this are quick to compute again, so they are not written to disk."""
 
 
-def _locate(root: Path | str | None, topic: str) -> Path:
-    """Return the cache file of a data set. Other versions of the packages may read files differently."""
+def _get_cache_path(root: Path | str | None, topic: str) -> Path:
+    """Return the cache file of a data set. It depends on the package versions, which may read files differently."""
     name = repr([os.path.abspath(str(root)), topic, registry().distributions])
     return default_root().with_name("files") / hashlib.sha256(name.encode()).hexdigest()[:32]
 
 
-def load_facts[T](root: Path | str | None, topic: str, kind: type[T]) -> dict[Any, T]:
-    """Return what `store_facts` has stored about a data set; nothing if that cannot be read."""
+def load_file_cache[T](root: Path | str | None, topic: str, value_type: type[T]) -> dict[Any, T]:
+    """Return what `store_file_cache` has stored about a data set; nothing if that cannot be read."""
     try:
-        return msgpack.decode(_locate(root, topic).read_bytes(), type=dict[Any, kind])  # type: ignore[valid-type]
+        return msgpack.decode(_get_cache_path(root, topic).read_bytes(), type=dict[Any, value_type])  # type: ignore[valid-type]
     except OSError, ConfigError, MsgspecError:  # ConfigError: the user has no home folder
         return {}
 
 
-def store_facts(root: Path | str | None, topic: str, facts: Mapping[Any, object], is_costly: bool = False) -> None:
-    """Replace the facts about a data set, if they are enough to be worth it, or if it ``is_costly`` to learn them."""
-    if root is not None and (is_costly or len(facts) >= FEWEST):
+def store_file_cache(
+    root: Path | str | None, topic: str, entries: Mapping[Any, object], is_costly: bool = False
+) -> None:
+    """Replace a data set's cached entries, if there are at least `FEWEST` or they are costly to compute."""
+    if root is not None and (is_costly or len(entries) >= FEWEST):
         with suppress(OSError, ConfigError):
-            (file := _locate(root, topic)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            file = _get_cache_path(root, topic)
+            file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with atomic_write(file) as temporary:
-                temporary.write_bytes(msgpack.encode(facts))
+                temporary.write_bytes(msgpack.encode(entries))
 
 
 @dataclass
-class _Facts:
-    """Encoded facts by their keys: those that were ``stored``, and those that were ``used`` since."""
+class _OpenCache:
+    """Encoded entries by key: those that were ``stored`` on disk, and those ``used`` since the cache was opened."""
 
     stored: dict[bytes, bytes]
     used: dict[bytes, bytes] = field(default_factory=dict)
 
 
-_current: list[_Facts] = []  # not a context variable, which the threads of a pool would not see
+_open_caches: list[_OpenCache] = []  # not a context variable, which the threads of a pool would not see
 
 
 @contextmanager
-def remembering_files(root: Path | str | None) -> Iterator[None]:
-    """Let `recall` use the facts about a data set. What was learnt is kept even if the block is interrupted."""
-    _current.append(facts := _Facts(load_facts(root, "headers", bytes)))
+def open_file_cache(root: Path | str | None) -> Iterator[None]:
+    """Open a data set's cache for `recall`. New entries are saved at the end, even if the block is interrupted."""
+    cache = _OpenCache(load_file_cache(root, "headers", bytes))
+    _open_caches.append(cache)
     is_complete = False
     try:
         yield
         is_complete = True
     finally:
-        _current[:] = [each for each in _current if each is not facts]
-        if facts.used.keys() - facts.stored.keys():
-            store_facts(root, "headers", facts.used if is_complete else facts.stored | facts.used)
+        _open_caches[:] = [other for other in _open_caches if other is not cache]
+        if cache.used.keys() - cache.stored.keys():
+            store_file_cache(root, "headers", cache.used if is_complete else cache.stored | cache.used)
 
 
-def recall[T](question: str, file: FileVersion, kind: type[T], learn: Callable[[], T]) -> T:
-    """Return the answer to a question about a file, which ``learn`` finds out unless it is known. Errors are not kept.
+def recall[T](query: str, file: FileVersion, value_type: type[T], compute: Callable[[], T]) -> T:
+    """Return the cached value for a query about a file, or else ``compute`` and cache it. Errors are not cached.
 
-    ``kind`` is the type of the answer: plain data, or data classes of plain data, without paths or identifiers.
+    The value must be plain data, or data classes of plain data, and must contain no paths or identifiers.
     """
-    if not _current:
-        return learn()
-    facts = _current[-1]
-    key = hashlib.blake2b(repr((question, tuple(file))).encode(), digest_size=16).digest()
-    if (encoded := facts.used.get(key) or facts.stored.get(key)) is not None:
+    if not _open_caches:
+        return compute()
+    cache = _open_caches[-1]
+    key = hashlib.blake2b(repr((query, tuple(file))).encode(), digest_size=16).digest()
+    if (encoded := cache.used.get(key) or cache.stored.get(key)) is not None:
         with suppress(MsgspecError):
-            answer = msgpack.decode(encoded, type=kind)
-            facts.used[key] = encoded
-            return answer
-    answer = learn()
-    with suppress(TypeError):  # a plugin has put something there that is no plain data
-        facts.used[key] = msgpack.encode(answer)
-    return answer
+            value = msgpack.decode(encoded, type=value_type)
+            cache.used[key] = encoded
+            return value
+    value = compute()
+    with suppress(TypeError):  # a plugin has returned something that cannot be serialised
+        cache.used[key] = msgpack.encode(value)
+    return value
 
 
 class PlainInfo(NamedTuple):
-    """A `CineInfo` as plain data, for `recall`.
+    """A `CineInfo` in a form that `recall` can serialise.
 
     Attributes:
-        info: with plain times.
-        header_fps: if its times are `Stamps`, their one rate; otherwise empty.
+        info: the original, with its times as a plain tuple.
+        header_fps: if its times are `Stamps`, their ``header_fps`` as a single item; otherwise empty.
     """
 
     info: CineInfo
@@ -108,7 +112,7 @@ class PlainInfo(NamedTuple):
 
     @classmethod
     def pack(cls, info: CineInfo) -> PlainInfo:
-        """Return the plain form."""
+        """Return the serialisable form."""
         plain = replace(info, times_s=tuple(info.times_s))
         return cls(plain, (info.times_s.header_fps,) if isinstance(info.times_s, Stamps) else ())
 

@@ -1,4 +1,8 @@
-"""Everyone whom a model has learnt from: in its own run, through its initial weights, or through a model's masks."""
+"""The lineage of a model: all patients that it was trained on, directly or indirectly.
+
+A model inherits patients from its initial weights, and from any model that produced its training masks. None of them
+may be in its test split.
+"""
 
 import json
 import os
@@ -29,12 +33,12 @@ _TEST_SETTINGS = ("test", "seed", "group", "stratify", "attempts", "file")
 
 @dataclass(frozen=True)
 class Lineage:
-    """The training and validation cases of some runs. A run that goes on from them keeps a copy in its folder.
+    """The training and validation cases of some runs. A run that builds on them stores a copy in its folder.
 
     Attributes:
-        ancestors: for each run, its memory of these cases, without their ids, and a hash of where its data lay.
-        is_complete: false if one of the runs is known only by its model file.
-        unlabelled: like ``ancestors``, but of the videos that the runs have learnt from without masks.
+        ancestors: for each run, the `Memory` of these cases without their ids, and a hash of the path of its data.
+        is_complete: False if only the model file of one of the runs was found, so that its patients are unknown.
+        unlabelled: like ``ancestors``, for the videos that the runs were trained on without masks.
     """
 
     ancestors: tuple[tuple[Memory, str], ...] = ()
@@ -43,30 +47,33 @@ class Lineage:
 
     @property
     def without_labels(self) -> Lineage:
-        """Those who were seen without masks."""
+        """The lineage of the videos that were trained on without masks."""
         return Lineage(self.unlabelled)
 
     @classmethod
     def join(cls, lineages: Sequence[Lineage]) -> Lineage:
-        """Return everyone in several lineages."""
-        labelled = {memory.salt: (memory, place) for each in lineages for memory, place in each.ancestors}
-        unlabelled = {memory.salt: (memory, place) for each in lineages for memory, place in each.unlabelled}
-        return cls(tuple(labelled.values()), all(each.is_complete for each in lineages), tuple(unlabelled.values()))
+        """Return the union of several lineages."""
+        labelled = {memory.salt: (memory, location) for lineage in lineages for memory, location in lineage.ancestors}
+        unlabelled = {
+            memory.salt: (memory, location) for lineage in lineages for memory, location in lineage.unlabelled
+        }
+        is_complete = all(lineage.is_complete for lineage in lineages)
+        return cls(tuple(labelled.values()), is_complete, tuple(unlabelled.values()))
 
     @classmethod
     def of_start(cls, weights: Path | None, root: str | None) -> Lineage:
-        """Return whom a new run inherits: from its initial weights, and from any model that has labelled its data."""
+        """Return the lineage that a new run inherits from its initial weights, and from models that made its masks."""
         return cls.join([cls.of_weights(weights), cls.of_masks(root)])
 
     @classmethod
     def of_masks(cls, root: str | None) -> Lineage:
-        """Return whom the models have learnt from whose masks ``predict`` or ``annotate`` wrote to a folder."""
+        """Return the lineage of the models whose masks ``predict`` or ``annotate`` wrote to a folder."""
         has_record = root and os.path.isfile(os.path.join(root, StoredRun.INHERITED))
         return cls._read(StoredRun(root)) if root and has_record else cls()
 
     @classmethod
     def of_weights(cls, file: Path | None) -> Lineage:
-        """Return whom a file of weights has learnt from; nobody, for random and published weights."""
+        """Return the lineage of a weights file; empty for random and published weights."""
         header = checkpoint.peek(file) if file and file.is_file() else {}
         if file is None or "model" not in header or "imported" in header:
             return cls()
@@ -76,24 +83,24 @@ class Lineage:
 
     @classmethod
     def of_run(cls, run: StoredRun) -> Lineage:
-        """Return whom a run itself has learnt from."""
+        """Return a run's own training and validation cases, without those that it has inherited."""
         if not (stored := read_identities(run)):
             return cls(is_complete=False)
         memory = Memory.from_dict(stored)
-        parts = run.splits
+        splits = run.splits
         unlabelled = dict.fromkeys(read_unlabelled(run))
-        place = _hash_place(memory, run.training_record.get("dataset", {}).get("root"))
+        location = _hash_location(memory, run.training_record.get("dataset", {}).get("root"))
 
-        def recall(names: Iterable[str]) -> tuple[tuple[Memory, str], ...]:
+        def select_ancestor(names: Iterable[str]) -> tuple[tuple[Memory, str], ...]:
             cases = {str(number): memory.cases[name] for number, name in enumerate(names) if name in memory.cases}
-            return ((replace(memory, cases=cases), place),) if cases else ()
+            return ((replace(memory, cases=cases), location),) if cases else ()
 
-        labelled = (name for name in (*parts["train"], *parts["val"]) if name not in unlabelled)
-        return cls(recall(labelled), unlabelled=recall(unlabelled))
+        labelled = (name for name in (*splits["train"], *splits["val"]) if name not in unlabelled)
+        return cls(select_ancestor(labelled), unlabelled=select_ancestor(unlabelled))
 
     @classmethod
     def inherited_by(cls, runs: Iterable[StoredRun]) -> Lineage:
-        """Return whom the initial weights of some runs had learnt from. DataError: a record is damaged."""
+        """Return the lineage that some runs have inherited. Raises `DataError` if a record is damaged."""
         return cls.join([cls._read(run) for run in runs])
 
     @classmethod
@@ -101,54 +108,59 @@ class Lineage:
         if not (stored := read_json(run / run.INHERITED)):
             return cls._trace(run)
         try:
-            ancestors, unlabelled = (
-                tuple((Memory.from_dict(each), each["place"]) for each in memories)
-                for memories in (stored["ancestors"], stored.get("unlabelled", ()))
-            )
+            ancestors = tuple((Memory.from_dict(entry), entry["place"]) for entry in stored["ancestors"])
+            unlabelled = tuple((Memory.from_dict(entry), entry["place"]) for entry in stored.get("unlabelled", ()))
             return cls(ancestors, stored["is_complete"], unlabelled)
         except (DataError, KeyError, TypeError) as error:
             raise DataError(f"{run / run.INHERITED} is damaged. Restore it from a copy, or remove it.") from error
 
     @classmethod
     def _trace(cls, run: StoredRun) -> Lineage:
-        """Follow the command of a run that has kept no copy, as in earlier releases, to its initial weights."""
-        if not (begun := run.training_record.get("begun_from")):
+        """Find the lineage of a run that stored none, as in earlier releases, by locating its initial weights."""
+        if not (initial_weights := run.training_record.get("begun_from")):
             return cls()
-        words = [part for word in run.training_record.get("command", ()) for part in word.split("=", 1)]
-        given = Path(words[words.index("--weights") + 1] if "--weights" in words[:-1] else begun["file"])
-        home = run.path.resolve()
-        for place in (folder / given for folder in (Path(), *home.parents)):  # the command's own folder is unknown
-            for file in filter(os.path.isfile, (place, place / begun["file"], place / run.BEST)):
-                if StoredRun.of_model(file.resolve()).path != home and sha256(file) == begun["sha256"]:
+        arguments = [token for argument in run.training_record.get("command", ()) for token in argument.split("=", 1)]
+        has_option = "--weights" in arguments[:-1]
+        weights_path = Path(arguments[arguments.index("--weights") + 1] if has_option else initial_weights["file"])
+        run_folder = run.path.resolve()
+        for folder in (Path(), *run_folder.parents):  # the command's working directory is unknown
+            path = folder / weights_path
+            for file in filter(os.path.isfile, (path, path / initial_weights["file"], path / run.BEST)):
+                if StoredRun.of_model(file.resolve()).path != run_folder and sha256(file) == initial_weights["sha256"]:
                     return cls.of_weights(file)
-        return cls(is_complete=begun["file"] not in _MODEL_FILES or begun.get("source") not in (None, "encoder"))
+        return cls(
+            is_complete=initial_weights["file"] not in _MODEL_FILES
+            or initial_weights.get("source") not in (None, "encoder")
+        )
 
     def write(self, run: StoredRun, with_sketches: bool = False) -> None:
-        """Keep a copy in the folder of a run that starts from these weights, or beside their masks.
+        """Store a copy in the folder of a run that starts from these weights, or beside the masks that they predict.
 
-        Masks are often passed on, so the thumbnails of the training videos are kept only in a run.
+        Masks are often shared with others, so the thumbnails of the training videos are stored only in a run.
         """
         memories = {
-            name: [{**memory.to_dict(with_sketches), "place": place} for memory, place in each]
-            for name, each in (("ancestors", self.ancestors), ("unlabelled", self.unlabelled))
+            name: [{**memory.to_dict(with_sketches), "place": location} for memory, location in entries]
+            for name, entries in (("ancestors", self.ancestors), ("unlabelled", self.unlabelled))
         }
         with atomic_write(run / run.INHERITED, private=True) as temporary:
             temporary.write_text(json.dumps({**memories, "is_complete": self.is_complete}), "utf-8")
 
     def recognise(self, cases: Sequence[Case], config: RunConfig) -> Recognition:
-        """Return who was learnt from, among all cases of the data set that the settings name."""
+        """Find this lineage's patients among ``cases``, which are all cases of the configured data set."""
         recognitions = []
-        for memory, place in self.ancestors:
-            is_same_place = bool(place) and place == _hash_place(memory, config.data_root)
-            recognitions.append(recognise_patients(memory, cases, memory.cases, is_same_place, config.split.same_ids))
+        for memory, location in self.ancestors:
+            is_same_location = bool(location) and location == _hash_location(memory, config.data_root)
+            recognitions.append(
+                recognise_patients(memory, cases, memory.cases, is_same_location, config.split.same_ids)
+            )
         return Recognition.join(recognitions)
 
     def find_patients(self, cases: Sequence[Case], config: RunConfig) -> set[str]:
-        """Return the ids of all cases of the patients who were learnt from, or may have been."""
+        """Return the ids of all cases whose patients were, or may have been, trained on."""
         return self.recognise(cases, config).suspected
 
     def refuse_namesakes(self, cases: Sequence[Case], tested: Sequence[Case], config: RunConfig) -> None:
-        """Raise a `NamesakesError` if ids alone would keep some of the cases from being ``tested``."""
+        """Raise a `NamesakesError` if some ``tested`` cases match a patient of this lineage by their id alone."""
         if tested and config.split.same_ids is None and not config.split.allows_shared:
             has_model_labels = bool(Lineage.of_masks(config.data_root).ancestors)
             learner = "--weights or the model that made the masks" if has_model_labels else "--weights"
@@ -156,43 +168,50 @@ class Lineage:
             recognition.refuse_namesakes(tested, f"{learner} has learnt from")
 
     def find_untestable(self, cases: Sequence[Case], config: RunConfig, least: int = 1) -> set[str]:
-        """Return the cases to keep out of a test: also those seen without labels, if ``least`` patients remain."""
+        """Return the ids of the cases that must not be tested.
+
+        Patients who were trained on only without masks are included if at least ``min_patients`` others remain.
+        """
         labelled = self.find_patients(cases, config)
         if not (unlabelled := self.without_labels.find_patients(cases, config)):
             return labelled
         seen = labelled | unlabelled
         scorable = [case for case in cases if not case.only_model_labelled] or cases
-        left = {case.group_id for case in scorable if case.case_id not in seen}
-        return seen if len(left) >= least else labelled
+        remaining_patients = {case.group_id for case in scorable if case.case_id not in seen}
+        return seen if len(remaining_patients) >= least else labelled
 
     def describe_gaps(self, cases: Sequence[Case]) -> list[Note]:
-        """Return notes on why some of these cases may have been learnt from without being recognised."""
+        """Return notes on why some of these cases may have been trained on without being recognised."""
         notes = [note for memory, _ in self.ancestors for note in memory.key_notes(cases)]
         if not self.is_complete:
             notes.append("the folder of a run that made them was not found, so its patients cannot be recognised")
         return [Flaw.UNKNOWN_PATIENTS.mark(f"the initial weights: {note}") for note in dict.fromkeys(notes)]
 
 
-def find_earlier_test(composed: ResolvedConfig, cases: Sequence[Case]) -> frozenset[str]:
-    """Return the test cases of the run that made the initial weights, if it divided the same data in the same way.
+def find_earlier_test(resolved: ResolvedConfig, cases: Sequence[Case]) -> frozenset[str]:
+    """Return the test case ids of the run that made the initial weights, if it split the same data in the same way.
 
-    Data in another place count as the same if they hold all of its test recordings, as the output of ``annotate`` does.
+    Data at another path count as the same if they contain all its test recordings, as the output of ``annotate`` does.
     """
-    config, file = composed.config, composed.weights_file
-    if file is None or not config.data_root or (earlier := StoredRun.of_model(file)).config_file is None:
+    config = resolved.config
+    file = resolved.weights_file
+    if file is None or not config.data_root:
+        return frozenset()
+    earlier = StoredRun.of_model(file)
+    if earlier.config_file is None:
         return frozenset()
     stored = read_config_file(earlier.config_file)
-    is_same_place = os.path.realpath(config.data_root) == os.path.realpath(stored.get("dataset.root") or os.devnull)
+    is_same_location = os.path.realpath(config.data_root) == os.path.realpath(stored.get("dataset.root") or os.devnull)
     is_same_rule = all(stored.get(f"split.{name}") == getattr(config.split, name) for name in _TEST_SETTINGS)
-    tested = frozenset(earlier.splits.get("test", ()) if is_same_rule else ())
-    if not tested:
-        return tested
-    names = Memory.from_dict(read_identities(earlier)).same_recordings(cases) if read_identities(earlier) else {}
-    if is_same_place:  # some ids may have become pseudonyms
-        return tested | {case_id for case_id, name in names.items() if name in tested}
-    has_all = tested.issubset(names.values())
-    return frozenset(case_id for case_id, name in names.items() if has_all and name in tested)
+    test_ids = frozenset(earlier.splits.get("test", ()) if is_same_rule else ())
+    if not test_ids:
+        return test_ids
+    earlier_ids = Memory.from_dict(read_identities(earlier)).same_recordings(cases) if read_identities(earlier) else {}
+    if is_same_location:  # some ids may have become pseudonyms
+        return test_ids | {case_id for case_id, name in earlier_ids.items() if name in test_ids}
+    has_all = test_ids.issubset(earlier_ids.values())
+    return frozenset(case_id for case_id, name in earlier_ids.items() if has_all and name in test_ids)
 
 
-def _hash_place(memory: Memory, root: str | None) -> str:
+def _hash_location(memory: Memory, root: str | None) -> str:
     return memory.hash_texts([ascii(os.path.realpath(root))])[0] if root else ""

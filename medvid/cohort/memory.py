@@ -1,4 +1,4 @@
-"""What a run remembers of its cases, so that it recognises their recordings and patients under any name."""
+"""Salted hashes of a run's cases, by which its recordings and patients are recognised later under any name."""
 
 import hashlib
 import itertools
@@ -18,23 +18,23 @@ from medvid_core.io.json import parse_json, restored
 from medvid_core.runs.stored import StoredRun
 
 SYNTHETIC = "synthetic"
-"""Stands in for the fingerprint of a key in the `Memory` of generated cases."""
+"""The placeholder for the key fingerprint in the `Memory` of generated cases, which need no key."""
 
-_AT_ONCE = 2000
+_CASES_PER_BATCH = 2000
 
 
 @dataclass(frozen=True)
-class Remembered:
-    """What a run remembers of one of its cases: hashes, of which those of ids can only be made with the key.
+class HashedCase:
+    """The hashes that a run stores for one case. Those of ids can only be reproduced with the pseudonym key.
 
     Attributes:
-        recording: of the fingerprint of the video; empty if there is none.
-        patient: of the group.
-        study: of the DICOM study; empty if there is none.
-        clips: how many clips an epoch has of it.
-        public_name: see `Case`; it is no secret, so it is not hashed.
-        aliases: of each further identifier of the patient, separated by spaces.
-        sketch: no hash, but up to three thumbnails of 16 by 16 grey values, by which near copies are recognised.
+        recording: the hash of the video's fingerprint; empty if there is none.
+        patient: the hash of the group id.
+        study: the hash of the DICOM study UID; empty if there is none.
+        clips: the number of clips that the case contributes to an epoch.
+        public_name: see `Case`; it is not secret, so it is not hashed.
+        aliases: the hashes of the patient's further identifiers, separated by spaces.
+        sketch: not a hash, but up to three 16x16 grey thumbnails, by which near copies are recognised.
     """
 
     recording: str
@@ -46,25 +46,25 @@ class Remembered:
     sketch: str = ""
 
 
-_USUAL = tuple((name, type(value)) for name, value in vars(Remembered("", "")).items())
+_FIELD_TYPES = tuple((name, type(value)) for name, value in vars(HashedCase("", "")).items())
 
 
 @dataclass(frozen=True)
 class Memory:
-    """What a run remembers of its cases, so that it recognises them under any name, and distinguishes them from others.
+    """The hashed identities of a run's cases, used to detect them in other data, whatever they are called there.
 
-    It stays in the run's folder (``identities.json``): neither model files nor tables hold any of it.
+    It is stored only in the run's folder (``identities.json``). Model files and tables contain none of it.
 
     Attributes:
-        salt: random and unique to this run: hashes of two runs cannot be matched. Recordings need no other
-            secret, as nobody can guess one: they are recognised with every key.
-        cases: by case id.
-        key: fingerprint of the key under which ids were hashed; empty if there was none, so that no id was. None for
-            runs from before keys, which used the salt alone. `SYNTHETIC` if there are no patients to protect.
+        salt: random and unique to this run, so that the hashes of two runs cannot be matched. Recordings cannot be
+            guessed and need no further secret, so they are recognised with any key.
+        cases: the hashes, by case id.
+        key: the fingerprint of the pseudonym key with which ids were hashed. Empty if there was no key, so that no id
+            was hashed. None for runs from before keys, which used the salt alone. `SYNTHETIC` for generated data.
     """
 
     salt: str
-    cases: Mapping[str, Remembered]
+    cases: Mapping[str, HashedCase]
     key: str | None = None
 
     @classmethod
@@ -80,21 +80,24 @@ class Memory:
         synthetic: bool = False,
         describe_contents: Callable[[Memory], Mapping[str, Any]] | None = None,
     ) -> Iterator[str]:
-        """Yield the JSON of a new memory in pieces, as there may be millions of cases. ``clips`` is by case id.
+        """Yield the JSON of a new memory in chunks, as there may be millions of cases. ``clips`` is by case id.
 
-        What ``describe_contents`` returns for the new memory is stored beside it, so that no other run inherits that.
+        The entries that ``describe_contents`` returns are written to the same JSON object. They are not fields of the
+        memory, so other runs do not inherit them.
         """
         memory = cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
         separator = ""
-        numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
+        patient_numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
         yield f'{{"salt": "{memory.salt}", "cases": {{'
-        for some in itertools.batched(cases, _AT_ONCE, strict=False):
-            patients = memory.hash_ids("patient", [case.group_id for case in some])
-            studies = memory.hash_ids("study", [case.study_uid for case in some])
-            hidden_aliases = memory._hide_aliases(some)
-            for (case, recording), hidden, study in zip(memory._with_recordings(some), patients, studies, strict=True):
-                patient = hidden or f"#{numbers.setdefault(case.group_id, len(numbers))}"
-                aliases = " ".join(map(hidden_aliases.__getitem__, case.aliases))
+        for batch in itertools.batched(cases, _CASES_PER_BATCH, strict=False):
+            patients = memory.hash_ids("patient", [case.group_id for case in batch])
+            studies = memory.hash_ids("study", [case.study_uid for case in batch])
+            alias_hashes = memory._hash_aliases(batch)
+            for (case, recording), patient_hash, study in zip(
+                memory._pair_with_recording_hashes(batch), patients, studies, strict=True
+            ):
+                patient = patient_hash or f"#{patient_numbers.setdefault(case.group_id, len(patient_numbers))}"
+                aliases = " ".join(map(alias_hashes.__getitem__, case.aliases))
                 yield (
                     f'{separator}{quote(str(case.case_id))}: {{"recording": "{recording}", "patient": "{patient}", '
                     f'"study": "{study}", "clips": {clips.get(case.case_id, 0)}, '
@@ -103,34 +106,38 @@ class Memory:
                 )
                 separator = ", "
         entries = describe_contents(memory) if describe_contents else {}
-        beside = "".join(f", {quote(name)}: {json.dumps(entry)}" for name, entry in entries.items())
-        yield f'}}, "key": {json.dumps(memory.key)}{beside}}}'
+        extra_json = "".join(f", {quote(name)}: {json.dumps(entry)}" for name, entry in entries.items())
+        yield f'}}, "key": {json.dumps(memory.key)}{extra_json}}}'
 
-    def _hide_aliases(self, cases: Sequence[Case]) -> dict[str, str]:
-        """Map each alias of some cases to how it is remembered."""
+    def _hash_aliases(self, cases: Sequence[Case]) -> dict[str, str]:
+        """Return the hash of each alias of some cases."""
         aliases = [alias for case in cases for alias in case.aliases]
         return dict(zip(aliases, self.hash_ids("patient", aliases), strict=True))
 
     def hash_texts(self, texts: Iterable[str]) -> list[str]:
-        """Return the salted hash of each text, as this run remembers recordings; empty for an empty text."""
-        keyed = hashlib.blake2b(key=bytes.fromhex(self.salt), digest_size=16)
-        found = []
+        """Return the salted hash of each text; empty for an empty text."""
+        salted = hashlib.blake2b(key=bytes.fromhex(self.salt), digest_size=16)
+        hashes = []
         for text in texts:
             if text:
-                (digest := keyed.copy()).update(text.encode())
-            found.append(digest.hexdigest() if text else "")
-        return found
+                digest = salted.copy()
+                digest.update(text.encode())
+                hashes.append(digest.hexdigest())
+            else:
+                hashes.append("")
+        return hashes
 
     def hash_ids(self, domain: str, names: Sequence[str]) -> list[str]:
-        """Return ids as they are remembered."""
+        """Return the stored form of each id: the salted hash of its pseudonym; empty if the run had no key."""
         if self.key == "":
             return [""] * len(names)
         distinct = list(dict.fromkeys(names))
         hashes = self.hash_texts(distinct if self.key in (None, SYNTHETIC) else pseudonyms(domain, distinct))
-        return list(map(dict(zip(distinct, hashes, strict=True)).__getitem__, names))
+        hash_by_name = dict(zip(distinct, hashes, strict=True))
+        return list(map(hash_by_name.__getitem__, names))
 
-    def _with_recordings(self, cases: Iterable[Case]) -> Iterator[tuple[Case, str]]:
-        """Yield each case with its recording as it is remembered."""
+    def _pair_with_recording_hashes(self, cases: Iterable[Case]) -> Iterator[tuple[Case, str]]:
+        """Yield each case with the salted hash of its recording."""
         cases = list(cases)
         return zip(cases, self.hash_texts([case.recording for case in cases]), strict=True)
 
@@ -143,18 +150,18 @@ class Memory:
         """Return a note if the run's patients cannot be recognised among these cases."""
         if not self.is_locked and not (self.key is None and any(case.study_uid for case in cases)):
             return []
-        what = "only recordings are compared, so other recordings of its patients may go unnoticed"
+        consequence = "only recordings are compared, so other recordings of its patients may go unnoticed"
         if not self.key:
-            return [f"the run began without a pseudonym key: {what}"]
+            return [f"the run began without a pseudonym key: {consequence}"]
         return [
             f"the run began with another pseudonym key ({self.key}, yours is {key_fingerprint() or 'missing'}): "
-            f"{what}. Set {KEY_FILE} to that key to compare patients too"
+            f"{consequence}. Set {KEY_FILE} to that key to compare patients too"
         ]
 
     def to_dict(self, with_sketches: bool = True) -> dict[str, Any]:
         """Return plain data."""
         dropped = {} if with_sketches else {"sketch": ""}
-        return {**vars(self), "cases": {name: vars(each) | dropped for name, each in self.cases.items()}}
+        return {**vars(self), "cases": {name: vars(case) | dropped for name, case in self.cases.items()}}
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Memory:
@@ -165,7 +172,7 @@ class Memory:
         """
         try:
             bytes.fromhex(data["salt"])
-            cases = {name: _remembered(each) for name, each in data["cases"].items()}
+            cases = {name: _parse_hashed_case(entry) for name, entry in data["cases"].items()}
             return cls(data["salt"], cases, data.get("key"))
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise DataError(f"The run's {StoredRun.IDENTITIES} is damaged ({error!r}): restore it.") from error
@@ -174,7 +181,7 @@ class Memory:
         """Return the ids of the run's own cases whose recording has changed since it began, except damaged ones."""
         return [
             case.case_id
-            for case, recording in self._with_recordings(cases)
+            for case, recording in self._pair_with_recording_hashes(cases)
             if recording
             and case.case_id in self.cases
             and self.cases[case.case_id].recording not in ("", recording)
@@ -185,35 +192,36 @@ class Memory:
         """Return those of the run's own cases that have the recording which they had when it began."""
         return [
             case
-            for case, recording in self._with_recordings(cases)
+            for case, recording in self._pair_with_recording_hashes(cases)
             if case.case_id in self.cases and self.cases[case.case_id].recording == recording
         ]
 
     def same_recordings(self, cases: Iterable[Case]) -> dict[str, str]:
-        """Map each case that holds a recording of the run to the run's own case with that recording."""
-        known = {each.recording: name for name, each in self.cases.items() if each.recording}
-        found = {}
-        for case, recording in self._with_recordings(cases):
-            if recording in known:
-                own = case.case_id in self.cases and self.cases[case.case_id].recording == recording
-                if own or not is_blank(case):
-                    found[case.case_id] = case.case_id if own else known[recording]
-        return found
+        """Map the id of each case whose recording the run has to the run's case id for that recording."""
+        id_by_recording = {stored.recording: name for name, stored in self.cases.items() if stored.recording}
+        matches = {}
+        for case, recording in self._pair_with_recording_hashes(cases):
+            if recording in id_by_recording:
+                is_same_case = case.case_id in self.cases and self.cases[case.case_id].recording == recording
+                if is_same_case or not is_blank(case):
+                    matches[case.case_id] = case.case_id if is_same_case else id_by_recording[recording]
+        return matches
 
     def former_ids(self, cases: Sequence[Case]) -> dict[str, str]:
         """Map the id of each unknown case to that of a missing case of the run with the same recording, one to one."""
-        present, missing = {case.case_id for case in cases}, dict[str, list[str]]()
-        for name, each in self.cases.items():
-            if each.recording and name not in present:
-                missing.setdefault(each.recording, []).append(name)
+        present = {case.case_id for case in cases}
+        missing: dict[str, list[str]] = {}
+        for name, stored in self.cases.items():
+            if stored.recording and name not in present:
+                missing.setdefault(stored.recording, []).append(name)
         return {
             case.case_id: names.pop(0)
-            for case, recording in self._with_recordings(cases)
+            for case, recording in self._pair_with_recording_hashes(cases)
             if case.case_id not in self.cases and (names := missing.get(recording))
         }
 
     def restore_groups(self, cases: Sequence[Case]) -> tuple[Case, ...]:
-        """Return the run's own cases joined into patients as they were when it began, and under the same names."""
+        """Return the run's own cases with the patient groups, and the group names, that they had when it began."""
         listed = [case.listed_group or case.group_id for case in cases]
         patients = [self.cases[case.case_id].patient if case.case_id in self.cases else None for case in cases]
         names = dict(zip(reversed(patients), reversed(listed), strict=True))
@@ -225,7 +233,7 @@ class Memory:
         )
 
 
-def _remembered(data: Any) -> Remembered:
-    """Return `restored` for one of perhaps millions of cases."""
-    usual = type(data) is dict and tuple(zip(data, map(type, data.values()), strict=True)) == _USUAL
-    return Remembered(*data.values()) if usual else restored(Remembered, data)
+def _parse_hashed_case(data: Any) -> HashedCase:
+    """Parse one stored case. With exactly the current fields, it skips `restored`, which is slow for millions."""
+    has_current_fields = type(data) is dict and tuple(zip(data, map(type, data.values()), strict=True)) == _FIELD_TYPES
+    return HashedCase(*data.values()) if has_current_fields else restored(HashedCase, data)

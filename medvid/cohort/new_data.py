@@ -1,9 +1,11 @@
-"""What a data set may know when it is read for a model that was trained on other data.
+"""The context in which a data set is read for a model that was trained on other data.
 
-Classes come from the new data. The run's ``mask_values``, ``mask_nonzero`` and ``mask_ignore`` apply if they fit, and
-its ``label_column``, ``group_column`` and ``annotations`` if the data have that column or file. The model names the
-values of masks and the numbers to predict, unless another layout than the run's names them. Other settings are the
-run's if the layout is the same.
+- Classes come from the new data.
+- The run's ``mask_values``, ``mask_nonzero`` and ``mask_ignore`` apply if they fit the masks.
+- Its ``label_column``, ``group_column`` and ``annotations`` apply if the data have that column or file.
+- The names of mask values and of regression targets come from the model, unless the data have another layout than the
+  run's, which defines them.
+- All other settings are the run's if the layout is the same.
 """
 
 from collections.abc import Iterator, Mapping
@@ -14,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid.cohort.fields import convert_fields
-from medvid.cohort.known_files import remembering_files
+from medvid.cohort.known_files import open_file_cache
 from medvid_core.data.cases import Index
 from medvid_core.specs import DatasetSpec, OutputSpec, resolve
 
@@ -23,18 +25,20 @@ _CURRENT: ContextVar[NewData | None] = ContextVar("new_data", default=None)
 
 @dataclass(frozen=True)
 class NewData:
-    """The model that new data are read for. The rules of training, such as two classes at least, do not apply to them.
+    """Describes the trained model for which new data are being read.
 
-    The configuration class of a data set lists in ``OF_FOLDER`` the settings that describe one folder. New data do not
-    inherit these, but the data set may ask for one with `inherit` where the files leave it open.
+    The requirements of training, such as at least two classes, do not apply to these data.
+
+    The configuration class of a data set lists in ``OF_FOLDER`` the settings that describe one particular folder. New
+    data do not inherit these automatically, but the data set may request one with `inherit` if the files are ambiguous.
 
     Attributes:
-        outputs: what is scored; nothing if the videos are only predicted on.
+        outputs: what is scored; empty if the videos are only predicted on.
         streams: the inputs of the model.
-        layout: the data set of the run; empty if it is unknown.
+        layout: the name of the run's data set; empty if it is unknown.
         of_run: the run's ``dataset.…`` settings, without the defaults and without those that the user has set now.
         mapped: the names that ``evaluate.map`` mentions, in lower case.
-        assumed: receives the settings that were taken from the run or the model. The user is told about each.
+        assumed: collects the settings that were taken from the run or the model, which are reported to the user.
     """
 
     outputs: tuple[OutputSpec, ...]
@@ -51,24 +55,24 @@ class NewData:
 
     @staticmethod
     @contextmanager
-    def read_as(new: NewData | None) -> Iterator[None]:
+    def read_as(new_data: NewData | None) -> Iterator[None]:
         """Read data for this model until the block ends or, with None, as for training."""
-        with _CURRENT.set(new):
+        with _CURRENT.set(new_data):
             yield
 
     @staticmethod
     def list_videos(spec: DatasetSpec, root: Path | str | None, settings: object) -> Index:
         """Return all videos of a data set as ``predict`` finds them, also those without labels."""
         for_prediction = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
-        with remembering_files(root), NewData.read_as(None if spec.unlabelled else for_prediction):
-            found: Index = resolve(spec.unlabelled or spec.index)(root, settings)
-        return convert_fields(found)
+        with open_file_cache(root), NewData.read_as(None if spec.unlabelled else for_prediction):
+            index: Index = resolve(spec.unlabelled or spec.index)(root, settings)
+        return convert_fields(index)
 
     def inherit(self, *names: str) -> dict[str, Any]:
-        """Return those of some settings that the run has, and record that they are used."""
-        found = {name: self.of_run[name] for name in names if name in self.of_run}
-        self.assumed.update(found)
-        return found
+        """Return the run's values of those named settings that it has, and record them in ``assumed``."""
+        inherited = {name: self.of_run[name] for name in names if name in self.of_run}
+        self.assumed.update(inherited)
+        return inherited
 
     def list_classes(self, *tasks: str) -> tuple[str, ...]:
         """Return the model's classes for some tasks, in its order."""

@@ -1,4 +1,4 @@
-"""Remarks on what the files of a data set leave unknown or contradict."""
+"""Warnings (`Remark` objects) about missing or contradictory information in the files of a data set."""
 
 import re
 from collections.abc import Iterable
@@ -10,17 +10,17 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark, as_remark
 
 UNANNOTATED = "unannotated"
-"""The code of a remark that videos are left out only for lack of annotation. A run that learns from them omits it."""
+"""The code of the remark that videos are skipped only because they lack annotation. A run that uses them omits it."""
 
 GUESSED_FRAMES = Remark(
     "doubt",
     "the pictures may be separate stills, but are read as frames of a video: set dataset.stills=true or false",
     code="guessed_frames",
 )
-"""Predictions repeat this remark as a caution."""
+"""Predictions repeat this remark as a warning."""
 
-_MOST_VARIANTS = 3
-"""So many remarks that differ only in their numbers are each said. Of more, the first stands for all."""
+_MAX_VARIANTS = 3
+"""Up to this many remarks that differ only in their numbers are all shown. Of more, only the first is."""
 _NUMBERS = re.compile(r"\d+([.,] ?\d+| and \d+)*")
 
 
@@ -40,14 +40,14 @@ def case_notes(cases: Iterable[Case]) -> list[Remark]:
         without_numbers = replace(remark, text=_NUMBERS.sub("", remark.text), cases=())
         variants.setdefault(without_numbers, []).append(remark)
     remarks = []
-    for alike in variants.values():
-        remarks += alike if len(alike) <= _MOST_VARIANTS else [_join_variants(alike)]
+    for similar in variants.values():
+        remarks += similar if len(similar) <= _MAX_VARIANTS else [_join_variants(similar)]
     return remarks
 
 
-def _join_variants(alike: list[Remark]) -> Remark:
-    first = alike[0]
-    cases = dict.fromkeys(case_id for remark in alike for case_id in remark.cases)
+def _join_variants(similar: list[Remark]) -> Remark:
+    first = similar[0]
+    cases = dict.fromkeys(case_id for remark in similar for case_id in remark.cases)
     return replace(first, text=f"{first.text.removesuffix('.')}; the numbers are the first case's", cases=tuple(cases))
 
 

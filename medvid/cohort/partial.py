@@ -1,4 +1,4 @@
-"""Notice masks that label only a part of what the videos show: scribbles, and classes that some videos leave out."""
+"""Detect partially labelled masks: scribbles, and classes that are not annotated in some videos."""
 
 import math
 import statistics
@@ -21,23 +21,25 @@ from medvid_core.remarks import Note
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
 
-_NO_BACKGROUND = "no scribble marks the background, so a model will find a structure everywhere. Add some strokes there"
+_NO_BACKGROUND_WARNING = (
+    "no scribble marks the background, so a model will find a structure everywhere. Add some strokes there"
+)
 
-_SAMPLED_VIDEOS = 8
+_NUM_SAMPLED_VIDEOS = 8
 
-_STEADY_PRESENCE = 0.9
-"""A class in so many drawn frames of the videos that have it is probably always in view, unlike an instrument."""
+_MIN_STEADY_PRESENCE = 0.9
+"""A class in this fraction of a video's annotated frames is probably always in view, unlike an instrument."""
 
 
 def warn_of_scribbles(cases: Sequence[Case]) -> list[Note]:
-    """Return a caution if the masks of the cases that are scored are scribbles."""
+    """Return a warning if the masks of the cases that are scored are scribbles."""
     return [SCRIBBLES_NOTE] if _sample_scribbles(cases) else []
 
 
 def warn_of_missing_background(cases: Sequence[Case]) -> list[str]:
     """Return a warning if the masks of the training cases are scribbles of which none marks the background."""
     masks = _sample_scribbles(cases)
-    return [_NO_BACKGROUND] if masks and not any((mask == 0).any() for mask in masks) else []
+    return [_NO_BACKGROUND_WARNING] if masks and not any((mask == 0).any() for mask in masks) else []
 
 
 def _sample_scribbles(cases: Sequence[Case]) -> list[Array]:
@@ -47,7 +49,7 @@ def _sample_scribbles(cases: Sequence[Case]) -> list[Array]:
 
 
 def _sample_masks(cases: Sequence[Case]) -> Iterator[Array]:
-    for case in cases[:: max(1, math.ceil(len(cases) / _SAMPLED_VIDEOS))]:
+    for case in cases[:: max(1, math.ceil(len(cases) / _NUM_SAMPLED_VIDEOS))]:
         frames = case.labelled or range(case.frames)
         with suppress(DataError):  # training and scoring name the damaged ones
             yield read_case_masks(case, [frames[len(frames) // 2]], frame_size(case))[0]
@@ -67,7 +69,9 @@ def mark_unknown_classes(cases: Sequence[Case], outputs: Sequence[OutputSpec], p
         raise ConfigError("train.partial_classes needs masks of several classes. Remove the empty masks instead.")
     marked = []
     for case, content in zip(cases, Content.of_each(cases, outputs), strict=True):
-        lacking = [at + 1 for at, share in enumerate(content.presence) if not share and names[at] in partial]
+        lacking = [
+            index + 1 for index, fraction in enumerate(content.presence) if not fraction and names[index] in partial
+        ]
         unknown = tuple(sorted({*case.unknown_classes, *lacking}))
         marked.append(replace(case, unknown_classes=unknown) if case.mask_count else case)
     return marked
@@ -78,26 +82,28 @@ def warn_of_partial_classes(
 ) -> list[str]:
     """Return a warning for each class that most videos lack, although it is probably visible in them.
 
-    The videos that have such a class show it in nearly every drawn frame, unlike an instrument that passes. They also
-    have all classes of the other videos, which is not so if the classes are different kinds of lesion.
+    Two signs are required. The videos that have the class show it in nearly every annotated frame, unlike a passing
+    instrument. And they have all classes of the other videos, which is not so for different kinds of lesion.
     """
     output = masks_of(outputs)
     names = () if output is None else task_of(output).classes(output)
     if len(names) < 2:
         return []
     presence = {case_id: content.presence for case_id, content in contents.items() if any(content.presence)}
-    shares, warnings = np.array(list(presence.values())).reshape(-1, len(names)), []
-    stated = {label - 1 for case in cases for label in case.unknown_classes}  # the data set says where they are unknown
-    for number, name in enumerate(names):
-        has_class = shares[:, number] > 0
-        if name in declared or number in stated or not 0 < has_class.sum() < len(shares) / 2:
+    fractions = np.array(list(presence.values())).reshape(-1, len(names))  # [videos, classes]
+    unknown_indices = {label - 1 for case in cases for label in case.unknown_classes}  # declared by the data set
+    warnings = []
+    for class_index, name in enumerate(names):
+        has_class = fractions[:, class_index] > 0
+        if name in declared or class_index in unknown_indices or not 0 < has_class.sum() < len(fractions) / 2:
             continue
-        is_steady = statistics.median(shares[has_class, number]) >= _STEADY_PRESENCE
-        if is_steady and shares[has_class][:, shares[~has_class].any(0)].all():
-            lacking = [case_id for case_id, has in zip(presence, has_class, strict=True) if not has]
+        is_steady = statistics.median(fractions[has_class, class_index]) >= _MIN_STEADY_PRESENCE
+        occurs_in_other_videos = fractions[~has_class].any(0)
+        if is_steady and fractions[has_class][:, occurs_in_other_videos].all():
+            lacking = [case_id for case_id, is_present in zip(presence, has_class, strict=True) if not is_present]
             warnings.append(
-                f"{name} is outlined in only {has_class.sum()} of {len(shares)} videos. If the others show it too, it "
-                "is learnt and scored as background there, and the model may never find it. "
+                f"{name} is outlined in only {has_class.sum()} of {len(fractions)} videos. If the others show it too, "
+                "it is learnt and scored as background there, and the model may never find it. "
                 f"Set {quoted_setting('train.partial_classes', [name])}, or outline it in: {few(lacking)}"
             )
     return warnings

@@ -1,4 +1,4 @@
-"""The parts of a data set (training, validation, test), and the classes that their cases must hold."""
+"""A data set with its train, validation and test splits, and checks on the classes that they contain."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -11,7 +11,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import has_target, task_of
 
 Splits = dict[str, list[Case]]
-"""The cases of each part, under the keys ``train``, ``val`` and ``test``."""
+"""The cases of each split, under the keys ``train``, ``val`` and ``test``."""
 
 
 @dataclass(frozen=True)
@@ -20,17 +20,17 @@ class Data:
 
     Attributes:
         index: all cases, as the data set lists them.
-        splits: the cases of each part, after any preprocessing.
-        fallen: the ids of cases that a file of folds names, but that cannot be used.
-        notes: messages for the user, such as which classes a part lacks.
+        splits: the cases of each split, after any preprocessing.
+        fallen: the ids of cases that a file of folds lists, but that cannot be used.
+        notes: messages for the user, such as which classes a split lacks.
         absent: the training cases of a resumed run that are missing now, as case id → its number of clips in an epoch.
         fingerprint: a hash of the index; empty if it has not been computed yet.
-        drawn_only: whether only masks that people drew are scored. Validation and test cases then have no others.
+        drawn_only: whether only manual masks are scored. Validation and test cases then have no model-labelled ones.
         unlabelled: the videos without masks that ``train.unlabelled`` learns from. Some may also be training cases
             whose labels the model does not predict. None is of a validation or test patient.
-        omitted: the ids of the cases that keep their place in a part, but are neither learnt from nor scored; see
+        omitted: the ids of the cases that stay in their split, but are neither trained on nor scored; see
             ``train.max_train_cases``.
-        shared: the ids of the cases that are in no part, because their patients would be on both sides of the split.
+        shared: the ids of the cases that are in no split, because their patients would be in two splits.
     """
 
     index: Index
@@ -44,9 +44,9 @@ class Data:
     omitted: frozenset[str] = frozenset()
     shared: tuple[str, ...] = ()
 
-    def list_used(self, part: str) -> list[Case]:
-        """Return the cases of a part without the omitted ones."""
-        return [case for case in self.splits[part] if case.case_id not in self.omitted]
+    def list_used(self, split: str) -> list[Case]:
+        """Return the cases of a split without the omitted ones."""
+        return [case for case in self.splits[split] if case.case_id not in self.omitted]
 
 
 def find_classes(case: Case, outputs: Sequence[OutputSpec]) -> frozenset[str]:
@@ -61,26 +61,27 @@ def list_classes(outputs: Sequence[OutputSpec]) -> list[str]:
     return [f"{output.name}: {name}" for output in outputs for name in task_of(output).classes(output)]
 
 
-def require_two_answers(splits: Splits, outputs: Sequence[OutputSpec]) -> None:
-    """Raise a `DataError` if an output has one answer in all cases, or every output has one in the training cases."""
+def require_two_classes(splits: Splits, outputs: Sequence[OutputSpec]) -> None:
+    """Raise a `DataError` if any output has a single label in all cases, or every output has in the training cases."""
     for output in outputs:
-        if answer := _find_only_answer((case for cases in splits.values() for case in cases), output):
-            others = [other.name for other in outputs if other != output]
+        if label := _find_only_label((case for cases in splits.values() for case in cases), output):
+            other_outputs = [other.name for other in outputs if other != output]
+            advice = "Add videos with another class"
+            if other_outputs:
+                advice += f", or leave this output out with {quoted_setting('outputs', other_outputs)}"
             raise DataError(
-                f"Only one answer occurs for {output.name}, {answer!r}, so there is nothing to tell apart. Add videos "
-                "with another class"
-                + (f", or leave this output out with {quoted_setting('outputs', others)}." if others else ".")
+                f"Only one answer occurs for {output.name}, {label!r}, so there is nothing to tell apart. {advice}."
             )
-    answers = [_find_only_answer(splits["train"], output) for output in outputs]
-    if answers and all(answers):
+    only_labels = [_find_only_label(splits["train"], output) for output in outputs]
+    if only_labels and all(only_labels):
         raise DataError(
-            f"Only one answer occurs for {outputs[0].name} in the training cases, {answers[0]!r}. Add videos with "
+            f"Only one answer occurs for {outputs[0].name} in the training cases, {only_labels[0]!r}. Add videos with "
             "another class, or change their split or, if they have none, split.seed, split.val or split.test."
         )
 
 
 def require_abnormal_cases(training: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
-    """Raise a `DataError` if only anomalies are to be learnt, and no label shows one."""
+    """Raise a `DataError` if all outputs are anomaly outputs, and all labelled training cases are normal."""
     for output in outputs:
         task = task_of(output)
         if not task.alarms or {task.stratum(case, output) for case in training} - {"unknown"} != {"normal"}:
@@ -91,16 +92,16 @@ def require_abnormal_cases(training: Sequence[Case], outputs: Sequence[OutputSpe
     )
 
 
-def _find_only_answer(cases: Iterable[Case], output: OutputSpec) -> str:
-    """Return the answer of all annotated cases; empty if there are several, or the task has no classes."""
+def _find_only_label(cases: Iterable[Case], output: OutputSpec) -> str:
+    """Return the label that all annotated cases share; empty if there are several, or the task has no classes."""
     task = task_of(output)
     if task.numeric or not (task.exclusive or task.several or task.optional):
         return ""
-    answers: set[str] = set()
+    labels: set[str] = set()
     for case in cases:
         if has_target(case, output):
             classes = task.classes_in(case, output)
-            answers.update(["|".join(sorted(classes)) or "no label"] if task.several else classes)
-        if len(answers.union(task.optional)) > 1:
+            labels.update(["|".join(sorted(classes)) or "no label"] if task.several else classes)
+        if len(labels.union(task.optional)) > 1:
             return ""
-    return min(answers, default="")
+    return min(labels, default="")

@@ -20,12 +20,12 @@ from medvid_core.tasks import drop_unneeded_masks
 
 @dataclass(frozen=True)
 class PreparedCases:
-    """The outcome of preparing cases.
+    """The result of applying a preprocessor to whole videos.
 
     Attributes:
-        cases: those that were prepared, by id.
-        skipped: id of those that could not be → the reason.
-        record: plain data for the record of a run, see `prepare_lines`.
+        cases: the preprocessed cases, by id.
+        skipped: for each case that failed, its id → the reason.
+        record: plain data for the run's record, see `prepare_lines`.
     """
 
     cases: Mapping[str, Case]
@@ -37,11 +37,11 @@ class PreparedCases:
         return [self.cases[case.case_id] for case in cases if case.case_id in self.cases]
 
     def lines(self) -> list[str]:
-        """Return the lines that say what was prepared, with all remarks."""
+        """Return the log lines that describe the preprocessing, with all its warnings."""
         return prepare_lines(self.record, most=None)
 
     def check_classes(self, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
-        """Refuse, with a `DataError`, to go on if a class of these cases has none left that could be prepared."""
+        """Raise a `DataError` if all cases of some class have failed preprocessing."""
         lost = [case for case in cases if case.case_id in self.skipped and case.split != "test"]
         check_classes_left(lost, list(self.cases.values()), outputs, self.skipped)
 
@@ -57,49 +57,55 @@ class Preparation(Protocol):
         """Prepare cases, and leave out those that cannot be.
 
         Args:
-            cases: as the data set has them; the same on every process.
-            cache: folder of prepared videos; empty: the user's own.
-            accelerator: the processes, and the device of each. All return the same.
-            progress: shows a bar.
+            cases: the cases as indexed; the same on every process.
+            cache: the folder of prepared videos; empty for the user's default cache.
+            accelerator: the processes, and the device of each. All processes return the same result.
+            progress: shows a progress bar.
 
         Raises:
             DataError: none could be prepared. CacheError: the cache cannot be written to, or its disk is full.
         """
 
 
-def plan_preparation(registry: Registry, chosen: Chosen, streams: Sequence[str]) -> Preparation | None:
-    """Return the preparation that a configuration chose; None for none.
+def plan_preparation(registry: Registry, preprocessor: Chosen, streams: Sequence[str]) -> Preparation | None:
+    """Build the `Preparation` that a configuration selects; None if it selects no preprocessor.
 
     Args:
         registry: the installed plugins.
-        chosen: the preprocessor and its configuration.
+        preprocessor: the preprocessor and its configuration.
         streams: what the model reads.
 
     Raises:
         PluginError: no plugin offers it. ConfigError: something it needs is missing.
     """
-    if chosen.name == NO_PREPROCESSOR:
+    if preprocessor.name == NO_PREPROCESSOR:
         return None
-    build = resolve(registry.get(PreprocessorSpec, chosen.name).prepare)
-    return cast(Preparation, build(registry.find("preprocessor", chosen.name).full_name, chosen.config, streams))
+    build = resolve(registry.get(PreprocessorSpec, preprocessor.name).prepare)
+    return cast(
+        Preparation, build(registry.find("preprocessor", preprocessor.name).full_name, preprocessor.config, streams)
+    )
 
 
 def plan_clip_steps(
     registry: Registry, needed: Sequence[str], preparation: Preparation | None, cases: Iterable[Case]
 ) -> list[Step]:
-    """Return the steps that give each clip the streams that not all cases have once they are prepared."""
+    """Return the per-clip preprocessing steps for the needed streams that some cases lack after preparation."""
     if preparation is None:
-        kinds = {tuple(case.streams) for case in cases}
+        stream_names = {tuple(case.streams) for case in cases}
     else:
-        kinds = {tuple(name for name, source in case.streams.items() if source.kind == "numbers") for case in cases}
-    found = list(map(set, kinds))
-    at_hand = set.intersection(*found) if found else set()
-    return plan_steps(registry, needed, at_hand.union(() if preparation is None else preparation.provides))
+        stream_names = {
+            tuple(name for name, source in case.streams.items() if source.kind == "numbers") for case in cases
+        }
+    stream_sets = list(map(set, stream_names))
+    available = set.intersection(*stream_sets) if stream_sets else set()
+    if preparation is not None:
+        available.update(preparation.provides)
+    return plan_steps(registry, needed, available)
 
 
 def prepare_index(
     index: Index,
-    composed: ResolvedConfig,
+    resolved: ResolvedConfig,
     preparation: Preparation,
     accelerator: Accelerator,
     progress: Progress,
@@ -113,10 +119,10 @@ def prepare_index(
     Raises:
         MedvidError: as `Preparation.prepare` does.
     """
-    outputs = composed.outputs(index.outputs)
+    outputs = resolved.outputs(index.outputs)
     skipped = omitted.union(index.skipped)
     cases = [
         drop_unneeded_masks(case, outputs) for case in (*index.cases, *index.unlabelled) if case.case_id not in skipped
     ]
-    found = preparation.prepare(cases, composed.config.cache, accelerator, progress)
-    return replace(index, skipped={**index.skipped, **found.skipped}), found
+    prepared = preparation.prepare(cases, resolved.config.cache, accelerator, progress)
+    return replace(index, skipped={**index.skipped, **prepared.skipped}), prepared

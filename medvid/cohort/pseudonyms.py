@@ -1,7 +1,7 @@
-"""Pseudonyms: names that stand for ids, and that only the owner of a secret key can link to them.
+"""Pseudonyms: keyed hashes (HMAC) of ids, which only the owner of a secret key can link back to the ids.
 
-A plain hash hides nothing: hashing all ids of a hospital takes seconds. The key is made on first use and stays in the
-user's configuration folder. No run, model or log holds it.
+A plain hash would not protect them: hashing all ids of a hospital takes seconds. The key is created on first use, and
+stays in the user's configuration folder. No run, model or log contains it.
 
 A study's pseudonym is made from its StudyInstanceUID. That of a file is made from its study and its relative path, or
 in a manifest from ``data collect`` from its study and its SOPInstanceUID.
@@ -23,7 +23,7 @@ from medvid_core.io.tables import read_rows, write_rows
 KEY_FILE = "MEDVID_KEY_FILE"
 """The environment variable that names another key file, such as one that a group shares."""
 
-_PAUSES_S = (0.01, 0.1, 0.5, 2.0)
+_RETRY_PAUSES_S = (0.01, 0.1, 0.5, 2.0)
 
 
 class NoKeyError(ConfigError):
@@ -46,8 +46,8 @@ def pseudonym(domain: str, text: str) -> str:
 def pseudonyms(domain: str, texts: Iterable[str]) -> list[str]:
     """Return the `pseudonym` of each text; the key is looked up once."""
     ids = [text.strip() for text in texts]
-    key = _key(key_file()) if any(ids) else b""
-    return [_keyed(key, f"{domain}\0{text}")[:16] if text else "" for text in ids]
+    key = _load_key(key_file()) if any(ids) else b""
+    return [_compute_hmac(key, f"{domain}\0{text}")[:16] if text else "" for text in ids]
 
 
 def is_pseudonym(name: str) -> bool:
@@ -56,7 +56,7 @@ def is_pseudonym(name: str) -> bool:
 
 
 def write_paths(folder: Path, paths: Mapping[str, str]) -> str:
-    """Add to the private table of the file behind each pseudonym; return the line that tells the user of it."""
+    """Add pseudonym → path rows to the private table ``paths.csv``, and return the log line that announces it."""
     table = folder / "paths.csv"
     earlier = [row for row in read_rows(table) if row.get("case_id") not in paths] if table.exists() else []
     write_rows(table, [*earlier, *({"case_id": name, "path": path} for name, path in paths.items())], private=True)
@@ -70,7 +70,7 @@ def key_fingerprint() -> str:
         ConfigError: the key is damaged or cannot be read.
     """
     try:
-        return _keyed(_key(key_file()), "fingerprint")[:8]
+        return _compute_hmac(_load_key(key_file()), "fingerprint")[:8]
     except NoKeyError:
         return ""
 
@@ -81,32 +81,32 @@ def key_file() -> Path:
     Raises:
         NoKeyError: the user has no home folder.
     """
-    if named := os.environ.get(KEY_FILE):
-        return Path(os.path.abspath(os.path.expanduser(named)))
-    variable, usual = {
+    if configured_path := os.environ.get(KEY_FILE):
+        return Path(os.path.abspath(os.path.expanduser(configured_path)))
+    variable, default_folder = {
         "win32": ("APPDATA", "~/AppData/Roaming"),
         "darwin": ("XDG_CONFIG_HOME", "~/Library/Application Support"),
     }.get(sys.platform, ("XDG_CONFIG_HOME", "~/.config"))
-    for folder in (os.environ.get(variable, ""), os.path.expanduser(usual)):
+    for folder in (os.environ.get(variable, ""), os.path.expanduser(default_folder)):
         if os.path.isabs(folder):  # a relative one would put a key beside every project
             return Path(folder, "medvid", "key")
-    raise _no_key("there is no home folder")
+    raise _build_no_key_error("there is no home folder")
 
 
-def _keyed(key: bytes, text: str) -> str:
+def _compute_hmac(key: bytes, text: str) -> str:
     return hmac.digest(key, text.encode("utf-8", "surrogatepass"), "sha256").hex()
 
 
 @functools.cache
-def _key(path: Path) -> bytes:
+def _load_key(path: Path) -> bytes:
     """Return the 32 bytes of a key; it is made if the file does not exist, and never replaced."""
     if not os.path.lexists(path):
         try:
-            _make(path)
+            _create_key(path)
         except OSError as error:
-            raise _no_key(f"{path} cannot be written ({error.strerror})") from error
+            raise _build_no_key_error(f"{path} cannot be written ({error.strerror})") from error
     try:
-        for pause in _PAUSES_S:
+        for pause in _RETRY_PAUSES_S:
             if content := path.read_bytes():
                 break
             time.sleep(pause)  # another process is making it
@@ -124,7 +124,7 @@ def _key(path: Path) -> bytes:
     return bytes.fromhex(digits)
 
 
-def _make(path: Path) -> None:
+def _create_key(path: Path) -> None:
     """Write a new key that only its owner can read. Of several processes that try at once, one succeeds."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
@@ -142,6 +142,8 @@ def _make(path: Path) -> None:
     print(f"key      made {path} for pseudonyms: keep it secret, and back it up", file=sys.stderr)
 
 
-def _no_key(why: str) -> ConfigError:
-    kind = ConfigError if os.environ.get(KEY_FILE) else NoKeyError  # whoever names a key file relies on it
-    return kind(f"Pseudonyms need a key, but {why}. Set {KEY_FILE} to a file in a private folder that you can write.")
+def _build_no_key_error(reason: str) -> ConfigError:
+    error_type = ConfigError if os.environ.get(KEY_FILE) else NoKeyError  # whoever names a key file relies on it
+    return error_type(
+        f"Pseudonyms need a key, but {reason}. Set {KEY_FILE} to a file in a private folder that you can write."
+    )

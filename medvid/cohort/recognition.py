@@ -1,9 +1,11 @@
-"""Recognise the patients of one data set in another, where an equal id alone proves nothing.
+"""Match the patients of a run against another data set, where an equal id alone is no proof.
 
-The files show that two cases are of one patient if they hold the same recording or a near copy of it, belong to one
-DICOM study, or have the same DICOM id with the same issuer, name or birth date. Two data sets use the same ids if the
-files confirm most of the equal ones, or if one has grown out of the other in the same place. Whoever else has an equal
-id is a namesake, and only ``split.same_ids`` can say who that is.
+Two cases are confirmed as one patient if they contain the same recording or a near copy of it, belong to one DICOM
+study, or have the same DICOM id together with the same issuer, name or birth date. Two data sets are taken to use the
+same ids if most of the equal ids are confirmed in that way, or if one has grown out of the other at the same path.
+
+Any other patient with an equal id is a *namesake*: perhaps the same person, perhaps not. The user decides with
+``split.same_ids``.
 """
 
 from collections import defaultdict
@@ -11,8 +13,8 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass
 
 from medvid.cohort.header_aliases import UNISSUED, list_ids, list_traits, list_unissued_ids
-from medvid.cohort.identity import names_its_patient
-from medvid.cohort.memory import SYNTHETIC, Memory, Remembered
+from medvid.cohort.identity import has_patient_id
+from medvid.cohort.memory import SYNTHETIC, HashedCase, Memory
 from medvid.cohort.pseudonyms import is_pseudonym, pseudonyms
 from medvid.cohort.subjects import find_copied_sketches
 from medvid_core.data.cases import Case
@@ -20,7 +22,7 @@ from medvid_core.errors import DataError, few
 
 SAME_IDS = "split.same_ids"
 
-type _Link = tuple[Case, Remembered]
+type _Link = tuple[Case, HashedCase]
 
 
 class NamesakesError(DataError):
@@ -29,12 +31,12 @@ class NamesakesError(DataError):
 
 @dataclass(frozen=True)
 class Recognition:
-    """Whom a model knows among some cases. Both sets hold the ids of all cases of a patient.
+    """The cases whose patients a model was trained on. Both sets contain the ids of all cases of such a patient.
 
     Attributes:
-        known: the cases of the patients that it has learnt from.
-        namesakes: the cases that only have the id of such a patient, as long as ``split.same_ids`` is not set.
-        is_replaced: whether the data lie where the model's did, but share no file with them, not even as a copy.
+        known: the cases of the patients that it was trained on.
+        namesakes: the cases that match such a patient only by id, as long as ``split.same_ids`` is not set.
+        is_replaced: whether the data are at the path of the training data, but share no file with them, even as a copy.
     """
 
     known: Set[str] = frozenset()
@@ -43,25 +45,29 @@ class Recognition:
 
     @property
     def suspected(self) -> set[str]:
-        """The cases that the model may know."""
+        """The cases whose patients the model was, or may have been, trained on."""
         return {*self.known, *self.namesakes}
 
     @classmethod
     def join(cls, recognitions: Sequence[Recognition]) -> Recognition:
-        """Return whom any of several models knows."""
+        """Return the union of the results for several models."""
         known = {case_id for recognition in recognitions for case_id in recognition.known}
         namesakes = {case_id for recognition in recognitions for case_id in recognition.namesakes}
         return cls(known, namesakes - known, any(recognition.is_replaced for recognition in recognitions))
 
-    def refuse_namesakes(self, tested: Iterable[Case], whom: str) -> None:
-        """Raise a `NamesakesError` if namesakes may be tested. ``whom`` is a clause such as "RUN has learnt from"."""
+    def refuse_namesakes(self, tested: Iterable[Case], learner_clause: str) -> None:
+        """Raise a `NamesakesError` if namesakes may be tested. ``learner_clause`` is like "RUN has learnt from"."""
         if namesakes := [case for case in tested if case.case_id in self.namesakes]:
-            situation = f"of these data have the same ids as patients whom {whom}"
+            situation = f"of these data have the same ids as patients whom {learner_clause}"
             raise explain_namesakes(namesakes, situation, "let them be tested", "keep them out of the test")
 
 
 def explain_namesakes(namesakes: Sequence[Case], situation: str, if_others: str, if_same: str) -> NamesakesError:
-    """Return the question about some namesakes. The ``situation`` follows their number; the rest ends each advice."""
+    """Return the error that asks the user to decide about namesakes.
+
+    In the message, ``situation`` follows the number of patients, and ``if_others`` and ``if_same`` complete the advice
+    for each value of ``split.same_ids``.
+    """
     patients = list(dict.fromkeys(case.group_id for case in namesakes))
     return NamesakesError(
         f"{len(patients)} patient(s) {situation}: {few(patients)}. The files do not show whether they are the same "
@@ -71,30 +77,30 @@ def explain_namesakes(namesakes: Sequence[Case], situation: str, if_others: str,
 
 
 def recognise_patients(
-    memory: Memory, cases: Sequence[Case], learnt: Iterable[str], is_same_place: bool, same_ids: bool | None
+    memory: Memory, cases: Sequence[Case], training_ids: Iterable[str], is_same_place: bool, same_ids: bool | None
 ) -> Recognition:
-    """Return whom a run knows among some cases. With another pseudonym key, only recordings and copies count.
+    """Find a run's training patients among some cases. With another pseudonym key, only recordings and copies count.
 
     Args:
-        memory: of the run.
+        memory: the hashed cases of the run.
         cases: all cases of a data set.
-        learnt: ids of the run's own cases that it has learnt from.
-        is_same_place: whether the cases lie where those of the run did. Then a case's own name counts as an id too.
-        same_ids: the setting, which decides about namesakes.
+        training_ids: the ids of the run's own cases that it was trained on.
+        is_same_location: whether the cases are at the path of the run's data. If so, case names count as ids too.
+        same_ids: the setting ``split.same_ids``, which decides about namesakes.
     """
     by_files = _group_links(_link_by_files(memory, cases))
-    by_ids = _group_links(_link_by_ids(memory, cases, names_count=is_same_place or bool(same_ids)))
+    by_ids = _group_links(_link_by_ids(memory, cases, uses_case_names=is_same_place or bool(same_ids)))
     can_find_copies = any(case.sketch for case in cases) and any(case.sketch for case in memory.cases.values())
     is_replaced = is_same_place and can_find_copies and not by_files
-    confirmed = sum(not patients.isdisjoint(by_files.get(group, ())) for group, patients in by_ids.items())
-    has_same_ids = same_ids or (is_same_place and not is_replaced) or 2 * confirmed > len(by_ids)
+    num_confirmed = sum(not patients.isdisjoint(by_files.get(group, ())) for group, patients in by_ids.items())
+    has_same_ids = same_ids or (is_same_place and not is_replaced) or 2 * num_confirmed > len(by_ids)
 
-    learnt_patients = {memory.cases[name].patient for name in learnt if name in memory.cases}
-    known = {group for group, patients in by_files.items() if patients & learnt_patients}
-    namesakes = {group for group, patients in by_ids.items() if patients & learnt_patients}
+    training_patients = {memory.cases[name].patient for name in training_ids if name in memory.cases}
+    known = {group for group, patients in by_files.items() if patients & training_patients}
+    namesakes = {group for group, patients in by_ids.items() if patients & training_patients}
     if has_same_ids:
         known |= namesakes
-    # Whom the files have identified, also as a test patient of the run, is nobody's namesake.
+    # A patient whom the files have identified, even as a test patient of the run, is not a namesake.
     namesakes = set() if has_same_ids or same_ids is False else namesakes - by_files.keys()
     return Recognition(_list_cases(cases, known), _list_cases(cases, namesakes), is_replaced)
 
@@ -104,17 +110,17 @@ def _list_cases(cases: Sequence[Case], groups: Set[str]) -> set[str]:
 
 
 def _group_links(links: Iterable[_Link]) -> dict[str, set[str]]:
-    """Return the remembered patients to which each group of the cases is linked."""
+    """Return, for each group of the cases, the hashes of the run's patients that it is linked to."""
     patients = defaultdict(set)
-    for case, remembered in links:
-        patients[case.group_id].add(remembered.patient)
+    for case, stored in links:
+        patients[case.group_id].add(stored.patient)
     return dict(patients)
 
 
 def _link_by_files(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
-    """Yield each case with the remembered ones that the files show to be of its patient."""
+    """Yield each case with the stored cases that its files confirm to be of the same patient."""
     recordings = memory.same_recordings(cases)
-    published = {known.public_name: known for known in memory.cases.values() if known.public_name}
+    published = {stored.public_name: stored for stored in memory.cases.values() if stored.public_name}
     for case in cases:
         if case.case_id in recordings:
             yield case, memory.cases[recordings[case.case_id]]
@@ -129,67 +135,71 @@ def _link_by_files(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
 
 def _link_by_studies(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
     """Yield one link between each two patients who share a DICOM study, however many cases it has."""
-    patients_by_study: dict[str, dict[str, Remembered]] = defaultdict(dict)
-    for known in memory.cases.values():
-        if known.study:
-            patients_by_study[known.study][known.patient] = known
+    patients_by_study: dict[str, dict[str, HashedCase]] = defaultdict(dict)
+    for stored in memory.cases.values():
+        if stored.study:
+            patients_by_study[stored.study][stored.patient] = stored
     examples = list({(case.group_id, case.study_uid): case for case in cases if case.study_uid}.values())
     for case, study in zip(examples, memory.hash_ids("study", [case.study_uid for case in examples]), strict=True):
-        yield from ((case, known) for known in patients_by_study.get(study, {}).values())
+        yield from ((case, stored) for stored in patients_by_study.get(study, {}).values())
 
 
 def _link_near_copies(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
-    theirs = [known for known in memory.cases.values() if known.sketch]
-    ours = [case for case in cases if case.sketch]
-    if theirs and ours:
-        is_named = list(map(names_its_patient, ours))
-        for one, other in find_copied_sketches([known.sketch for known in theirs], ours, is_named):
-            yield ours[other], theirs[one]
+    stored_cases = [stored for stored in memory.cases.values() if stored.sketch]
+    new_cases = [case for case in cases if case.sketch]
+    if stored_cases and new_cases:
+        has_given_id = list(map(has_patient_id, new_cases))
+        for stored_index, new_index in find_copied_sketches(
+            [stored.sketch for stored in stored_cases], new_cases, has_given_id
+        ):
+            yield new_cases[new_index], stored_cases[stored_index]
 
 
 def _link_by_headers(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
-    """Yield the cases whose DICOM id was remembered with the same issuer, name or birth date."""
+    """Yield the links of cases whose DICOM id is stored with the same issuer, name or birth date."""
     described = [case for case in cases if list_traits(case) or list_unissued_ids(case)]
-    for case, known, alias in _match_aliases(memory, described):
+    for case, stored, alias in _match_aliases(memory, described):
         has_same_issuer = is_pseudonym(alias) and alias in case.aliases and bool(list_unissued_ids(case))
         traits = set(memory.hash_ids("patient", list_traits(case)))
-        if has_same_issuer or traits.intersection(known.aliases.split()):
-            yield case, known
+        if has_same_issuer or traits.intersection(stored.aliases.split()):
+            yield case, stored
 
 
-def _link_by_ids(memory: Memory, cases: Sequence[Case], names_count: bool) -> Iterator[_Link]:
-    """Yield each case with the remembered ones whose patient has the same id, in a column, a folder or a header."""
+def _link_by_ids(memory: Memory, cases: Sequence[Case], uses_case_names: bool) -> Iterator[_Link]:
+    """Yield each case with the stored cases whose patient has the same id, in a column, a folder or a header."""
     if memory.is_locked:
         return
-    yield from ((case, known) for case, known, _ in _match_aliases(memory, cases))
-    patients = {known.patient: known for known in memory.cases.values()}
+    yield from ((case, stored) for case, stored, _ in _match_aliases(memory, cases))
+    patients = {stored.patient: stored for stored in memory.cases.values()}
     case_ids = {case.case_id for case in cases}
     groups = [case.group_id for case in cases]
     # Either data set may have replaced the id by its pseudonym: see `conceal_id`.
-    concealed = pseudonyms("patient", groups) if memory.key not in (None, SYNTHETIC) else groups
-    hashes = memory.hash_ids("patient", groups), memory.hash_texts(groups), memory.hash_ids("patient", concealed)
-    for case, as_it_is, concealed_here, concealed_there in zip(cases, *hashes, strict=True):
-        exists = case.streams["video"].paths or case.streams["video"].url  # generated patients do not
-        is_named = exists and case.group_id not in case_ids and names_its_patient(case)
-        spellings = [as_it_is, concealed_there] if names_count or is_named else []
-        if is_pseudonym(case.group_id) and names_its_patient(case):
-            spellings.append(concealed_here)
+    group_pseudonyms = pseudonyms("patient", groups) if memory.key not in (None, SYNTHETIC) else groups
+    hashes = memory.hash_ids("patient", groups), memory.hash_texts(groups), memory.hash_ids("patient", group_pseudonyms)
+    for case, unchanged_hash, hash_if_pseudonymised_here, hash_if_pseudonymised_in_run in zip(
+        cases, *hashes, strict=True
+    ):
+        is_real = case.streams["video"].paths or case.streams["video"].url  # generated patients do not
+        has_given_id = is_real and case.group_id not in case_ids and has_patient_id(case)
+        spellings = [unchanged_hash, hash_if_pseudonymised_in_run] if uses_case_names or has_given_id else []
+        if is_pseudonym(case.group_id) and has_patient_id(case):
+            spellings.append(hash_if_pseudonymised_here)
         yield from ((case, patients[hashed]) for hashed in spellings if hashed in patients)
 
 
-def _match_aliases(memory: Memory, cases: Sequence[Case]) -> Iterator[tuple[Case, Remembered, str]]:
-    """Yield each case with the remembered ones that share an id, and with that alias. One side may lack the issuer."""
+def _match_aliases(memory: Memory, cases: Sequence[Case]) -> Iterator[tuple[Case, HashedCase, str]]:
+    """Yield (case, stored case, alias) for each shared alias. One side may lack the issuer."""
     if not cases:
         return
-    by_alias: dict[str, dict[tuple[str, str], Remembered]] = defaultdict(dict)
-    for known in memory.cases.values():
-        for hashed in known.aliases.split():
-            by_alias[hashed][known.patient, known.aliases] = known
+    by_alias: dict[str, dict[tuple[str, str], HashedCase]] = defaultdict(dict)
+    for stored in memory.cases.values():
+        for hashed in stored.aliases.split():
+            by_alias[hashed][stored.patient, stored.aliases] = stored
     spellings = [(case, alias) for case in cases for alias in _list_spellings(case)]
     hashes = memory.hash_ids("patient", [alias for _, alias in spellings])
     for (case, alias), hashed in zip(spellings, hashes, strict=True):
-        for known in by_alias.get(hashed, {}).values():
-            yield case, known, alias
+        for stored in by_alias.get(hashed, {}).values():
+            yield case, stored, alias
 
 
 def _list_spellings(case: Case) -> list[str]:

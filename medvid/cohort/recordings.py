@@ -1,13 +1,13 @@
-"""The identity of a recording: how medvid knows that it has seen a video before.
+"""The identity of a recording: three ways to recognise a video that has been seen before.
 
 | question | answered by | stays the same if |
 | --- | --- | --- |
 | Is it the same recording? | `video_fingerprint`, kept in ``Case.recording`` | it is renamed, or its header is edited |
-| Is it a near copy? | its sketch (``copies.py``), kept in ``Case.sketch`` | it is recompressed, resized or trimmed |
+| Is it a near copy? | its sketch (thumbnails), kept in ``Case.sketch`` | it is recompressed, resized or trimmed |
 | Is every byte unchanged? | `CaseFiles`, kept beside results | its files are copied |
 
-The answers are remembered for each `FileVersion` (see ``known_files.py``). Runs, shards and folders of results store
-them, so their values must never change.
+Sketches come from `medvid.cohort.copies`. The values are cached for each `FileVersion` by `medvid.cohort.known_files`.
+Runs, shards and folders of results store them, so they must never change.
 """
 
 import functools
@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from medvid.cohort.known_files import load_facts, recall, store_facts
+from medvid.cohort.known_files import load_file_cache, recall, store_file_cache
 from medvid.media.files import FileVersion, spread
 from medvid.media.formats import formats
 from medvid.system.hashes import hash_of, reader_name
@@ -27,35 +27,35 @@ from medvid_core.data.readers.formats import format_named
 from medvid_core.errors import DataError
 from medvid_core.io.files import sha256
 
-_THREADS = 8
+_NUM_THREADS = 8
 
 _COSTLY_BYTES = 2**28
 """The hashes of files of this total size are kept in the cache, however few they are."""
 
 
 def video_fingerprint(case: Case) -> str:
-    """Return a hash of the content of a case's video: of its stored pictures, without decoding them.
+    """Return a hash of a case's video content, taken from the stored image data without decoding them.
 
-    For files, some of the bytes count; for drawn videos, what they are drawn from. Empty if a file cannot be read.
+    For files, a sample of the bytes is hashed; for synthetic videos, their parameters. Empty if a file cannot be read.
     """
     if case.clips:
         return hash_of([video_fingerprint(clip) for clip in case.clips])
     source = case.streams["video"]
-    if source.url and case.recording:  # that of the original
+    if source.url and case.recording:  # packed data keep the fingerprint of the original
         return case.recording
     digest = hashlib.sha256(hash_of([reader_name(source.reader), source.options, case.frames]).encode())
-    reader = getattr(source.options, "file_format", source.reader)  # a reader of parts of files names their format
-    chosen = [source.paths[place] for place in (0, len(source.paths) // 2, -1)] if source.paths else []
+    reader = getattr(source.options, "file_format", source.reader)  # readers of file excerpts name the format here
+    sampled_paths = [source.paths[index] for index in (0, len(source.paths) // 2, -1)] if source.paths else []
     try:
-        for file in map(FileVersion.of, filter(None, dict.fromkeys(chosen))):
-            digest.update(recall(f"{reader} recording", file, bytes, functools.partial(_hash_pictures, reader, file)))
+        for file in map(FileVersion.of, filter(None, dict.fromkeys(sampled_paths))):
+            digest.update(recall(f"{reader} recording", file, bytes, functools.partial(_hash_image_data, reader, file)))
     except OSError, DataError:
         return ""
     return digest.hexdigest()
 
 
 @functools.lru_cache(maxsize=65536)
-def _hash_pictures(reader: str, file: FileVersion) -> bytes:
+def _hash_image_data(reader: str, file: FileVersion) -> bytes:
     """Return a hash of part of a file's content, without the header, which may name a patient or title.
 
     Raises:
@@ -69,7 +69,7 @@ def _hash_pictures(reader: str, file: FileVersion) -> bytes:
 
 
 def is_blank(case: Case) -> bool:
-    """Whether a video shows nothing that distinguishes it from others: every frame looked at has a single colour."""
+    """Whether a video cannot be told from others: each sampled frame has a single colour, or it cannot be read."""
     images = some_frames(case)
     return images is None or bool((images.max((1, 2)) == images.min((1, 2))).all())
 
@@ -83,7 +83,7 @@ def some_frames(case: Case) -> Array | None:
 
 
 class CaseFiles:
-    """Every file of every stream of a case, or of the videos of a study; and some ``others`` that belong to it."""
+    """All files of a case's streams (or of a study's videos), plus any ``others``, with hashes that detect changes."""
 
     def __init__(self, case: Case, *others: str) -> None:
         paths = (path for video in case.videos for source in video.streams.values() for path in source.paths)
@@ -94,12 +94,12 @@ class CaseFiles:
         return hash_of([FileVersion.of(path).stamp for path in self.paths])
 
     def describe(self) -> dict[str, str]:
-        """Return what to record beside results that are made from them."""
+        """Return the hashes of the files' times and contents, to store beside results that are made from them."""
         contents = hash_of([_hash_content(FileVersion.of(path)) for path in self.paths])
         return {"times": self.hash_times(), "contents": contents}
 
     def differ_from(self, record: Mapping[str, Any]) -> bool:
-        """Whether they have changed since. Files with other times are read, because they may only have been copied."""
+        """Whether the files have changed since `describe`. If their times differ, as after copying, they are read."""
         if "contents" not in record:  # releases up to 0.2.0 recorded only the fingerprint
             return False
         return bool(record.get("times") != self.hash_times() and record["contents"] != self.describe()["contents"])
@@ -112,13 +112,13 @@ def hash_files(paths: Iterable[str], root: Path | str | None) -> dict[str, str]:
     """
     versions = {path: FileVersion.of(path) for path in paths}
     keys = {file: hashlib.blake2b(repr(tuple(file)).encode(), digest_size=16).digest() for file in versions.values()}
-    known = load_facts(root, "contents", str) if keys else {}
-    if unread := [file for file, key in keys.items() if not known.get(key)]:
-        with ThreadPoolExecutor(_THREADS) as pool:
-            digests = pool.map(_hash_content, unread, buffersize=4 * _THREADS)
-            known.update(zip(map(keys.__getitem__, unread), digests, strict=True))
-        store_facts(root, "contents", known, is_costly=sum(file.size for file in unread) >= _COSTLY_BYTES)
-    return {path: known[keys[file]] for path, file in versions.items()}
+    cached = load_file_cache(root, "contents", str) if keys else {}
+    if unread := [file for file, key in keys.items() if not cached.get(key)]:
+        with ThreadPoolExecutor(_NUM_THREADS) as pool:
+            digests = pool.map(_hash_content, unread, buffersize=4 * _NUM_THREADS)
+            cached.update(zip(map(keys.__getitem__, unread), digests, strict=True))
+        store_file_cache(root, "contents", cached, is_costly=sum(file.size for file in unread) >= _COSTLY_BYTES)
+    return {path: cached[keys[file]] for path, file in versions.items()}
 
 
 @functools.lru_cache(maxsize=65536)  # one file may hold many cases

@@ -1,4 +1,4 @@
-"""Choose the preprocessors that derive the streams of each clip which a model needs and the data lack."""
+"""Per-clip preprocessing: choose the preprocessors that derive the streams which a model needs and the data lack."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -25,34 +25,34 @@ def plan_steps(registry: Registry, needed: Sequence[str], available: Iterable[st
         ConfigError: no installed preprocessor provides a stream, several do, or they depend on one another in a circle.
     """
     steps: list[Step] = []
-    have = {*LOADED_STREAMS, *available}
+    provided = {*LOADED_STREAMS, *available}
 
-    def provide(stream: str, asked: tuple[str, ...]) -> None:
-        if stream in have:
+    def provide(stream: str, dependents: tuple[str, ...]) -> None:
+        if stream in provided:
             return
-        able = [spec for spec in registry.specs(PreprocessorSpec) if stream in spec.provides]
-        found = [spec for spec in able if spec.run]
-        if not found and able and stream not in asked:
-            names = " or ".join(f"preprocess={registry.name_of('preprocessor', spec)}" for spec in able)
+        providers = [spec for spec in registry.specs(PreprocessorSpec) if stream in spec.provides]
+        clip_providers = [spec for spec in providers if spec.run]
+        if not clip_providers and providers and stream not in dependents:
+            names = " or ".join(f"preprocess={registry.name_of('preprocessor', spec)}" for spec in providers)
             raise ConfigError(
                 f"The model needs the stream {stream!r}, which the data lack and no chosen preprocessor makes. "
                 f"Set {names}."
             )
-        if not found or stream in asked:
+        if not clip_providers or stream in dependents:
             raise ConfigError(
                 f"The stream {stream!r} is needed, which the data lack and no installed preprocessor provides. Use "
                 "data that hold it for every case."
             )
-        if len(found) > 1:
+        if len(clip_providers) > 1:
+            names = ", ".join(provider.name for provider in clip_providers)
             raise ConfigError(
-                f"The stream {stream!r} is provided by several preprocessors: {', '.join(s.name for s in found)}. "
-                "Uninstall all but one."
+                f"The stream {stream!r} is provided by several preprocessors: {names}. Uninstall all but one."
             )
-        spec = found[0]
+        spec = clip_providers[0]
         for required in spec.requires:
-            provide(required, (*asked, stream))
+            provide(required, (*dependents, stream))
         steps.append(Step(resolve(spec.run), resolve(spec.config)()))
-        have.update(spec.provides)
+        provided.update(spec.provides)
 
     for stream in needed:
         provide(stream, ())

@@ -1,4 +1,4 @@
-"""What is balanced across parts of the cases, and how a part is drawn: whole patients, every class if possible."""
+"""Stratified sampling of splits, grouped by patient, with every class in every split where possible."""
 
 import itertools
 import math
@@ -21,21 +21,21 @@ from medvid_core.tasks import task_of
 
 @dataclass(frozen=True)
 class PatientPool:
-    """What matters when cases are divided, one row per case.
+    """The table from which splits are sampled, with one row for each of N cases.
 
     Attributes:
-        groups: number of the group that stays together, [N].
-        labels: the stratum, N of them.
-        holds: which classes occur in a case, [N,K].
-        shares: what is balanced across parts, from 0 to 1, [N,J].
-        weights: how much a case counts, [N].
-        config: the seed of the draws, and their number.
+        groups: the index of each case's group (usually its patient), which stays in one split, [N].
+        labels: the stratum of each case, [N].
+        holds: which of K classes occur in each case, [N,K].
+        balance_features: J features from 0 to 1 whose means should be equal in all splits, [N,J].
+        weights: the weight of each case in those means, [N].
+        config: the seed and the number of attempts.
     """
 
     groups: Integers
     labels: Sequence[str]
     holds: Bools
-    shares: Floats
+    balance_features: Floats
     weights: Floats
     config: SplitConfig
 
@@ -46,78 +46,95 @@ class PatientPool:
         """Build the pool of some cases.
 
         Args:
-            cases: any.
+            cases: the cases to split.
             outputs: what is predicted.
-            contents: of each case, see `medvid.cohort.contents.Content.of`.
-            config: what stays together, what is stratified by, and how parts are drawn.
+            contents: the content of each case, see `medvid.cohort.contents.Content.of`.
+            config: the grouping, the stratification and the sampling settings.
         """
-        words = strata(cases, outputs, contents, config.stratify)
-        kinds, kind_of = _numbered([content.classes for content in contents], key=sorted)
-        names = sorted(frozenset[str]().union(*kinds))
+        case_strata = compute_strata(cases, outputs, contents, config.stratify)
+        class_sets, class_set_indices = _encode_labels([content.classes for content in contents], key=sorted)
+        class_names = sorted(frozenset[str]().union(*class_sets))
         if config.group == "none":
             groups = [case.recording or name for case, name in zip(cases, name_cases_stably(cases), strict=True)]
         else:
             groups = name_groups_stably(cases)
         return cls(
-            groups=_numbered(groups)[1],
-            labels=list(map("_".join, words)),
-            holds=np.array([[name in classes for name in names] for classes in kinds], bool)[kind_of],
-            shares=_even(words, contents),
+            groups=_encode_labels(groups)[1],
+            labels=list(map("_".join, case_strata)),
+            holds=np.array([[name in classes for name in class_names] for classes in class_sets], bool)[
+                class_set_indices
+            ],
+            balance_features=_build_balance_features(case_strata, contents),
             weights=np.array([content.annotated for content in contents], np.float64).clip(1),
             config=config,
         )
 
     @staticmethod
     def training_only(cases: Sequence[Case], config: SplitConfig) -> Bools:
-        """Return the cases, [N], whose group has model-labelled masks and nothing else to be scored by."""
+        """Return which cases, [N], belong to a group whose only annotations are model-labelled masks."""
         if not any(case.model_labelled for case in cases):
             return np.zeros(len(cases), bool)
         groups = groups_of(cases, config)
-        drawn = (case.drop_model_labels() for case in cases)
-        known = [bool(case.mask_count or case.targets or case.frame_targets or case.points) for case in drawn]
-        by_model = {group for group, case in zip(groups, cases, strict=True) if case.model_labelled}
-        by_model.difference_update(itertools.compress(groups, known))
-        return np.array([group in by_model for group in groups], bool)
+        manual_cases = (case.drop_model_labels() for case in cases)
+        has_annotation = [
+            bool(case.mask_count or case.targets or case.frame_targets or case.points) for case in manual_cases
+        ]
+        model_labelled_groups = {group for group, case in zip(groups, cases, strict=True) if case.model_labelled}
+        model_labelled_groups.difference_update(itertools.compress(groups, has_annotation))
+        return np.array([group in model_labelled_groups for group in groups], bool)
 
-    def draw_part(self, rest: Bools, fraction: float, number: int, staying: Bools | None = None) -> Bools:
-        """Return which cases, [N], make a part: whole groups, drawn from the training cases.
+    def draw_part(self, is_training: Bools, fraction: float, seed_offset: int, must_stay: Bools | None = None) -> Bools:
+        """Sample a split of whole groups from the training cases, and return which cases are in it, [N].
 
-        Of several draws, the one is kept that leaves the most classes for training, then holds the most, then is the
-        most even (`imbalance_of`). A group stays in training if no other training group has any of its classes.
+        The best of several attempts is kept: the one with the fewest classes missing from training, then the fewest
+        missing from the split, then the lowest imbalance (`compute_imbalance`). A sampled group returns to training if
+        none of its classes would be trained on.
 
         Args:
-            rest: the training cases, [N].
-            fraction: of their groups; at least one is drawn if it is above 0, and one is left.
-            number: of the part or the fold. Together with ``split.seed``, it seeds the draws.
-            staying: training cases that are never drawn, and do not count in the fraction, [N].
+            is_training: the training cases, [N].
+            fraction: the fraction of their groups to sample. If above 0, at least one is sampled, but one is left.
+            seed_offset: the index of the split or fold. Together with ``split.seed``, it seeds the sampling.
+            must_stay: training cases that are never sampled, and do not count towards the fraction, [N].
         """
-        staying = np.zeros(len(rest), bool) if staying is None else staying & rest
-        rest = rest & ~staying
-        groups, holds, shares, weights = self.groups[rest], self.holds[rest], self.shares[rest], self.weights[rest]
-        names, of_name = np.unique(groups, return_inverse=True)
-        held = np.zeros((len(names), holds.shape[1]), bool)
-        cases, classes = np.nonzero(holds)
-        held[of_name[cases], classes] = True
-        count = min(max(round(fraction * len(names)), 1), len(names) - (not staying.any())) if fraction > 0 else 0
-        best, least = np.zeros(len(names), bool), (np.inf, np.inf, np.inf)
-        rng = np.random.default_rng([self.config.seed, number])
-        for _ in range(max(1, self.config.attempts) if count > 0 else 0):
-            drawn = np.zeros(len(names), bool)
-            drawn[_classes_first(rng.permutation(len(names)), held)[:count]] = True
-            uneven = imbalance_of(drawn[of_name].astype(np.int64), shares, weights)
+        must_stay = np.zeros(len(is_training), bool) if must_stay is None else must_stay & is_training
+        is_eligible = is_training & ~must_stay
+        case_has_class = self.holds[is_eligible]
+        features = self.balance_features[is_eligible]
+        weights = self.weights[is_eligible]
+        distinct_groups, group_indices = np.unique(self.groups[is_eligible], return_inverse=True)
+        num_groups = len(distinct_groups)
+        group_has_class = np.zeros((num_groups, case_has_class.shape[1]), bool)
+        case_indices, class_indices = np.nonzero(case_has_class)
+        group_has_class[group_indices[case_indices], class_indices] = True
+
+        max_sampled = num_groups if must_stay.any() else num_groups - 1
+        num_sampled = min(max(round(fraction * num_groups), 1), max_sampled) if fraction > 0 else 0
+        num_attempts = max(1, self.config.attempts) if num_sampled > 0 else 0
+        best_sample = np.zeros(num_groups, bool)
+        best_cost = (np.inf, np.inf, np.inf)
+        rng = np.random.default_rng([self.config.seed, seed_offset])
+        for _ in range(num_attempts):
+            order = _order_for_class_coverage(rng.permutation(num_groups), group_has_class)
+            is_sampled = np.zeros(num_groups, bool)
+            is_sampled[order[:num_sampled]] = True
+            classes_missing_from_train = (~(~is_sampled @ group_has_class)).sum()
+            classes_missing_from_split = (~(is_sampled @ group_has_class)).sum()
+            imbalance = compute_imbalance(is_sampled[group_indices].astype(np.int64), features, weights)
             # rounded, so that differences in the last bit do not change the choice on another machine
-            found = ((~(~drawn @ held)).sum(), (~(drawn @ held)).sum(), round(uneven, 9))
-            if found < least:
-                best, least = drawn, found
-        learnt = held[~best].any(0) | self.holds[staying].any(0)
-        best &= (held & learnt).any(1) | ~held.any(1)
-        part = np.zeros(len(rest), bool)
-        part[rest] = best[of_name]
-        return part
+            cost = (classes_missing_from_train, classes_missing_from_split, round(imbalance, 9))
+            if cost < best_cost:
+                best_sample = is_sampled
+                best_cost = cost
+
+        is_class_trained = group_has_class[~best_sample].any(0) | self.holds[must_stay].any(0)
+        best_sample &= (group_has_class & is_class_trained).any(1) | ~group_has_class.any(1)
+        is_in_split = np.zeros(len(is_eligible), bool)
+        is_in_split[is_eligible] = best_sample[group_indices]
+        return is_in_split
 
     def imbalance(self, fold: Integers) -> float:
-        """Return how uneven these folds are, given that of each case [N]; see `imbalance_of`."""
-        return imbalance_of(fold, self.shares, self.weights)
+        """Return the imbalance of an assignment of cases to folds, [N]; see `compute_imbalance`."""
+        return compute_imbalance(fold, self.balance_features, self.weights)
 
 
 def order_cases(cases: Sequence[Case]) -> list[int]:
@@ -128,81 +145,87 @@ def order_cases(cases: Sequence[Case]) -> list[int]:
 def list_contents(
     cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, Content]
 ) -> list[Content]:
-    """Return what each case holds: its entry in ``contents``, which are by case id, or else its targets' classes."""
+    """Return the content of each case: its entry in ``contents`` (by case id), or else the classes of its targets."""
     return [contents.get(case.case_id) or Content(find_classes(case, outputs)) for case in cases]
 
 
-def _numbered[T](values: Sequence[T], key: Callable[[T], Any] | None = None) -> tuple[list[T], Integers]:
-    """Return the distinct values in rising order, and the number of each value among them."""
+def _encode_labels[T](values: Sequence[T], key: Callable[[T], Any] | None = None) -> tuple[list[T], Integers]:
+    """Return the sorted distinct values, and the index of each value among them."""
     distinct = sorted(dict.fromkeys(values), key=key)  # type: ignore[arg-type, type-var, unused-ignore]
-    numbers = dict(zip(distinct, range(len(distinct)), strict=True))
-    return distinct, np.fromiter(map(numbers.__getitem__, values), np.int64, len(values))
+    codes = dict(zip(distinct, range(len(distinct)), strict=True))
+    return distinct, np.fromiter(map(codes.__getitem__, values), np.int64, len(values))
 
 
-def _classes_first(order: Integers, held: Bools) -> Integers:
-    """Return groups in the order in which they are drawn: first one for each class, last those that other parts need.
-
-    Args:
-        order: of the groups, [G].
-        held: which classes occur in each, [G,K].
-    """
-    turn = np.ones(len(order), np.int8)
-    holders = [np.flatnonzero(column) for column in held.take(order, 0).T if column.any()]
-    for places in holders:
-        turn[places[0]] = 0
-    for places in holders:
-        turn[places[1:][-2:]] = 2  # for another part
-    for places in holders:
-        turn[places[-1]] = 3  # for training
-    return order[np.argsort(turn, kind="stable")]
-
-
-def imbalance_of(fold: Integers, shares: Floats, weights: Floats) -> float:
-    """Return how much each fold, and the rest without it, differ from the whole: 0 if all are alike.
-
-    Σ_j |share of j in the fold - share of j in all| + the same for all other folds together, averaged over folds.
+def _order_for_class_coverage(order: Integers, group_has_class: Bools) -> Integers:
+    """Reorder groups for sampling: one group of each class comes first, and those that other splits need come last.
 
     Args:
-        fold: of each case, [N].
-        shares: what each case holds of each thing, [N,J], from 0 to 1.
-        weights: how much each case counts, [N].
+        order: a permutation of the G groups, [G].
+        group_has_class: which classes occur in each, [G,K].
     """
-    whole = weights @ shares / weights.sum()
-
-    def distance(part: Bools) -> float:
-        theirs = weights[part]
-        return float(np.abs(theirs @ shares.compress(part, 0) / theirs.sum() - whole).sum())
-
-    parts = [fold == number for number in np.unique(fold)]
-    own = [distance(part) for part in parts]
-    others = own[::-1] if len(parts) == 2 else [distance(~part) for part in parts if len(parts) > 1]
-    found = [each for pair in zip(own, others, strict=True) for each in pair] if others else own
-    return float(np.sum(found) / len(parts))
+    priority = np.ones(len(order), np.int8)
+    holders = [np.flatnonzero(column) for column in group_has_class.take(order, 0).T if column.any()]
+    for positions in holders:
+        priority[positions[0]] = 0
+    for positions in holders:
+        priority[positions[1:][-2:]] = 2  # reserved for another split
+    for positions in holders:
+        priority[positions[-1]] = 3  # reserved for training
+    return order[np.argsort(priority, kind="stable")]
 
 
-def strata(
+def compute_imbalance(fold: Integers, features: Floats, weights: Floats) -> float:
+    """Return how much each fold, and its complement, differ from the whole data set; 0 means perfectly balanced.
+
+    For a fold, this is Σ_j |mean of feature j in the fold - mean in all cases|, plus the same sum for all other folds
+    together. The result is the average over the folds.
+
+    Args:
+        fold: the fold of each case, [N].
+        features: the features to balance, from 0 to 1, [N,J].
+        weights: the weight of each case, [N].
+    """
+    overall_mean = weights @ features / weights.sum()
+
+    def measure_distance(is_member: Bools) -> float:
+        member_weights = weights[is_member]
+        mean = member_weights @ features.compress(is_member, 0) / member_weights.sum()
+        return float(np.abs(mean - overall_mean).sum())
+
+    fold_masks = [fold == fold_index for fold_index in np.unique(fold)]
+    distances = [measure_distance(mask) for mask in fold_masks]
+    if len(fold_masks) > 1:
+        # with two folds, each is the complement of the other
+        complements = distances[::-1] if len(fold_masks) == 2 else [measure_distance(~mask) for mask in fold_masks]
+        distances = [distance for pair in zip(distances, complements, strict=True) for distance in pair]
+    return float(np.sum(distances) / len(fold_masks))
+
+
+def compute_strata(
     cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Sequence[Content], stratify: str
 ) -> list[tuple[str, ...]]:
-    """Return what parts are balanced by, one tuple of words per case.
+    """Return the stratum of each case, as a tuple with one label per criterion. ``stratify`` selects the criteria.
 
-    ``auto``: the first target of a whole case that the outputs have: its class, grade, labels, or the quarter its
-    number lies in; if there is none, as for masks, the compound stratum. ``compound`` (Vivim's ovarian extension): the
-    same target, `Case.stratum`, the quarter of the number of annotated frames, and, for each mask class, whether the
-    case holds more or less of it than the median. ``none``: all cases are alike.
+    - ``auto``: the first case-level target among the outputs: its class, grade or labels, or the quartile of its value.
+      Without such a target, as for masks, it is the same as ``compound``.
+    - ``compound`` (Vivim's ovarian extension): that target, `Case.stratum`, the quartile of the number of annotated
+      frames and, for each mask class, whether the case has more or less of it than the median.
+    - ``none``: all cases are in one stratum.
     """
     if stratify == "none":
         return [() for _ in cases]
     output = next((output for output in outputs if task_of(output).of_cases and _has_target(cases, output)), None)
-    targets = [] if output is None else [_target_words(cases, output)]
+    targets = [] if output is None else [_stratify_by_target(cases, output)]
     if output is not None and stratify == "auto":
         return list(zip(*targets, strict=True))
     columns = [*targets, [case.stratum for case in cases]]
-    masks = bool(contents and contents[0].shares)
-    columns.append(
-        _quarters([content.annotated if masks else case.frames for case, content in zip(cases, contents, strict=True)])
-    )
-    for share in np.array([content.shares for content in contents]).T if masks else ():
-        columns.append(["high" if above else "low" for above in (share > np.median(share)).tolist()])
+    has_masks = bool(contents and contents[0].shares)
+    pairs = zip(cases, contents, strict=True)
+    columns.append(_label_quartiles([content.annotated if has_masks else case.frames for case, content in pairs]))
+    if has_masks:
+        for class_fractions in np.array([content.shares for content in contents]).T:
+            is_high = class_fractions > np.median(class_fractions)
+            columns.append(["high" if above else "low" for above in is_high.tolist()])
     return list(zip(*columns, strict=True))
 
 
@@ -210,40 +233,44 @@ def _has_target(cases: Sequence[Case], output: OutputSpec) -> bool:
     return any(output.name in case.targets or output.name in case.frame_targets for case in cases)
 
 
-def _target_words(cases: Sequence[Case], output: OutputSpec) -> list[str]:
-    """Return one word per case for its target; ``unknown`` if it has none."""
+def _stratify_by_target(cases: Sequence[Case], output: OutputSpec) -> list[str]:
+    """Return the stratum label of each case's target; ``unknown`` if it has none."""
     if task_of(output).numeric:
         targets = (case.targets.get(output.name, np.nan) for case in cases)
-        values = [each if type(each) is float else float(np.asarray(each, np.float64).flat[0]) for each in targets]
-        words = iter(_quarters([value for value in values if not math.isnan(value)]))
-        return ["unknown" if math.isnan(value) else next(words) for value in values]
+        values = [
+            target if type(target) is float else float(np.asarray(target, np.float64).flat[0]) for target in targets
+        ]
+        quartiles = iter(_label_quartiles([value for value in values if not math.isnan(value)]))
+        return ["unknown" if math.isnan(value) else next(quartiles) for value in values]
     stratum = task_of(output).stratum
     return [stratum(case, output) for case in cases]
 
 
-def _quarters(values: Sequence[float]) -> list[str]:
-    """Return the quarter each value lies in; equal values lie in the same."""
+def _label_quartiles(values: Sequence[float]) -> list[str]:
+    """Return the label of each value's quartile. Equal values get the same label."""
     if not len(values):
         return []
-    numbers, words = np.asarray(values, np.float64), [f"quarter {number}" for number in (1, 2, 3, 4)]
-    passed = (numbers > np.quantile(numbers, (0.25, 0.5, 0.75))[:, None]).sum(0)
-    return list(map(words.__getitem__, passed.tolist()))
+    array = np.asarray(values, np.float64)
+    labels = [f"quarter {number}" for number in (1, 2, 3, 4)]
+    quartile_indices = (array > np.quantile(array, (0.25, 0.5, 0.75))[:, None]).sum(0)
+    return list(map(labels.__getitem__, quartile_indices.tolist()))
 
 
-def _even(words: Sequence[tuple[str, ...]], contents: Sequence[Content]) -> Floats:
-    """Return what evenness is measured by, [N,J]: the words of the strata, and the share of frames with each class."""
+def _build_balance_features(case_strata: Sequence[tuple[str, ...]], contents: Sequence[Content]) -> Floats:
+    """Return the features to balance, [N,J]: one-hot strata, and the fraction of frames that contain each class."""
     columns = []
-    for place in range(len(words[0])):
-        distinct, numbers = _numbered([each[place] for each in words])
-        columns += [numbers == number for number in range(len(distinct))]
+    for criterion in range(len(case_strata[0])):
+        distinct, codes = _encode_labels([stratum[criterion] for stratum in case_strata])
+        columns += [codes == code for code in range(len(distinct))]
     presence = np.array([content.presence for content in contents], np.float64).T
-    return np.array([*columns, *presence], np.float64).reshape(-1, len(words)).T
+    return np.array([*columns, *presence], np.float64).reshape(-1, len(case_strata)).T
 
 
 def separate_patients(splits: Splits, config: SplitConfig, held_out: Sequence[Case] = ()) -> Splits:
-    """Return given parts with each patient in one: test patients leave the others, validation patients leave training.
+    """Remove patient overlap from predefined splits.
 
-    Patients who are ``held_out`` for a later test count as test patients. With ``split.keep_shared``, all stay.
+    Test patients are dropped from validation and training, and validation patients from training. Patients who are
+    ``held_out`` for a later test count as test patients. With ``split.keep_shared``, nothing is dropped.
 
     Raises:
         DataError: no training case is left.
@@ -251,13 +278,15 @@ def separate_patients(splits: Splits, config: SplitConfig, held_out: Sequence[Ca
     if config.keep_shared:
         return splits
     separated = dict(splits)
-    taken = set(groups_of([*splits["test"], *held_out], config))
-    for part in ("val", "train"):
-        groups = groups_of(splits[part], config)
-        separated[part] = [case for case, group in zip(splits[part], groups, strict=True) if group not in taken]
-        taken.update(groups)
+    assigned_groups = set(groups_of([*splits["test"], *held_out], config))
+    for split in ("val", "train"):
+        groups = groups_of(splits[split], config)
+        separated[split] = [
+            case for case, group in zip(splits[split], groups, strict=True) if group not in assigned_groups
+        ]
+        assigned_groups.update(groups)
     if splits["train"] and not separated["train"]:
-        _refuse_shared_recording(splits["train"], {"test": [*splits["test"], *held_out], "validation": splits["val"]})
+        _reject_shared_recording(splits["train"], {"test": [*splits["test"], *held_out], "validation": splits["val"]})
         raise DataError(
             f"The patients of all {len(splits['train'])} training cases are also validated or tested on. Give each "
             "patient one part, or keep the split as it is (split.keep_shared=true), which makes the result optimistic."
@@ -265,7 +294,7 @@ def separate_patients(splits: Splits, config: SplitConfig, held_out: Sequence[Ca
     return separated
 
 
-def _refuse_shared_recording(training: Sequence[Case], other_splits: Mapping[str, Sequence[Case]]) -> None:
+def _reject_shared_recording(training: Sequence[Case], other_splits: Mapping[str, Sequence[Case]]) -> None:
     """Raise a `DataError` that names a training case whose recording is also in another split, if there is one."""
     by_recording = {case.recording: case for case in training if case.recording}
     for split, cases in other_splits.items():
@@ -278,5 +307,5 @@ def _refuse_shared_recording(training: Sequence[Case], other_splits: Mapping[str
 
 
 def groups_of(cases: Sequence[Case], config: SplitConfig) -> list[str]:
-    """Return what stays together: the patient of each case, or with ``group=none`` the recording alone."""
+    """Return the unit that stays in one split, for each case: its patient, or its recording with ``group=none``."""
     return [(case.recording or case.case_id) if config.group == "none" else case.group_id for case in cases]

@@ -1,17 +1,18 @@
-"""Tell copies of one recording from two subjects before one camera, whose thumbnails are nearly the same.
+"""Verify near-duplicate candidates: tell copies of one recording from two subjects in front of the same camera.
 
-A copy differs from its original a little everywhere. Two subjects differ much in one spot, and only by noise elsewhere.
-Marks on a copy do so too, but they stand still, and their strokes are thin. So look-alikes are two subjects if:
+Both have nearly the same thumbnails (see `medvid.cohort.copies` for sketches and probes). But a copy differs from its
+original slightly everywhere, while two subjects differ strongly in one region and only by noise elsewhere. Overlays on
+a copy, such as calipers, are local too, but they are static and thin. So a candidate pair shows two subjects if:
 
 - something moves in one video, but not in the other; or
-- nothing moves, and they differ in a spot that is wider than a stroke, or in any spot if many cases share the scene.
+- nothing moves, and they differ in a region wider than a stroke, or in any region if many cases share the scene.
 
-Only those are checked that are given as different patients, or that share their scene with much of the data set.
-Other look-alikes, such as neighbouring frames of one examination, stay together.
+A pair is verified only if the data list it as two patients, or if it shares its scene with much of the data set. Other
+pairs, such as neighbouring frames of one examination, count as copies.
 
-Of a run's videos, only thumbnails are kept, in which a stroke cannot be told from a spot. There, a resting subject
-shows by leaving one spot and covering another, whereas marks only cover. And thumbnails of a fixed camera overrule a
-given patient only if they are much closer to each other than to the empty scene.
+A stored run has only thumbnails, in which a stroke cannot be told from a region. There, a static subject is detected
+because it uncovers one region and covers another, whereas overlays only cover. And for a fixed camera, thumbnails
+override a listed patient id only if they are much closer to each other than to the empty scene.
 """
 
 import functools
@@ -30,55 +31,55 @@ from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size, read_images
 from medvid_core.errors import DataError
 
-_FIXED_CAMERA = 0.25
-"""A scene that this fraction of the cases shares is a camera's, and not that of one examination."""
-_MOST_SIDE = 256
-_NEIGHBOURS = 2
-"""Of long videos, so many frames on each side of a probe are read, since a copy may have another frame rate."""
-_MOST_REFUTATIONS = 4
-"""Once so many look-alikes of a case are other subjects, less similar ones are taken to be, to bound the time."""
+_FIXED_CAMERA_FRACTION = 0.25
+"""A scene that this fraction of the cases shares comes from a fixed camera, and not from one examination."""
+_MAX_IMAGE_SIDE = 256
+_NEIGHBOUR_FRAMES = 2
+"""In long videos, this many frames on each side of a probe are read, since a copy may have another frame rate."""
+_MAX_REFUTATIONS = 4
+"""After this many candidates of a case prove to be other subjects, less similar ones are assumed to be, for speed."""
 
-_SCENE_SAMPLE = 32
+_SCENE_SAMPLE_SIZE = 32
 _SCENE_NEIGHBOURS = 5
-"""The empty scene is the median of so many of the most similar thumbnails, among a sample of those of fixed cameras."""
-_CLOSER_THAN_SCENE = 2
+"""The empty scene is the median of this many most similar thumbnails, from a sample of the fixed-camera cases."""
+_SCENE_DISTANCE_RATIO = 2
 
 _NOISE_QUANTILE = 0.95
-_ABOVE_NOISE = 5
+_NOISE_FACTOR = 5
 _EDGE_TOLERANCE = 0.5
 """Compression and resizing change an edge that both images have by up to this fraction of its contrast."""
-_STROKE = 0.02
+_MAX_STROKE_FRACTION = 0.02
 """The widest stroke of a caliper or a letter, as a fraction of the image's side."""
 
 
-class _Scale(NamedTuple):
-    """How images are compared: ``blur`` and ``edge_width`` are in pixels, ``least_contrast`` in grey levels."""
+class _ComparisonScale(NamedTuple):
+    """How images are compared: ``blur`` and ``edge_width`` are in pixels, ``min_contrast`` in grey levels."""
 
     blur: float
     edge_width: int
-    least_contrast: float
+    min_contrast: float
 
 
-_FRAMES = _Scale(blur=1.5, edge_width=7, least_contrast=12)
-_THUMBNAILS = _Scale(blur=0, edge_width=1, least_contrast=4)
+_FRAME_SCALE = _ComparisonScale(blur=1.5, edge_width=7, min_contrast=12)
+_THUMBNAIL_SCALE = _ComparisonScale(blur=0, edge_width=1, min_contrast=4)
 
 
-class _Spots(NamedTuple):
+class _Differences(NamedTuple):
     """Where some probes differ from the frames nearest to them.
 
     Attributes:
-        moves: whether something moves in only one of the two.
-        brighter: where all probes are brighter, bool [H,W]; nowhere if the same thing moves in both.
-        darker: likewise.
+        has_motion: whether something moves in only one of the two.
+        brighter: where all probes are brighter, bool [H,W]; all False if the same thing moves in both.
+        darker: the same for where all probes are darker.
     """
 
-    moves: bool
+    has_motion: bool
     brighter: Array
     darker: Array
 
 
-class Copies(NamedTuple):
-    """What a closer look at the look-alikes among some cases has shown.
+class VerifiedCopies(NamedTuple):
+    """The result of verifying the near-duplicate candidates among some cases.
 
     Attributes:
         pairs: indices of cases, the lower first, that connect all copies of a recording.
@@ -89,54 +90,68 @@ class Copies(NamedTuple):
     misleading: set[int]
 
 
-def find_copied_cases(cases: Sequence[Case], is_named: Sequence[bool]) -> Copies:
-    """Return the copies among sketched cases of different groups. ``is_named`` says which groups are patients' ids."""
+def find_copied_cases(cases: Sequence[Case], has_given_ids: Sequence[bool]) -> VerifiedCopies:
+    """Return the copies among sketched cases of different groups.
+
+    ``has_given_ids`` marks the cases whose group is a real patient id.
+    """
     sketches = [case.sketch for case in cases]
-    alike = [(one, other) for one, other in find_copies(sketches) if cases[one].group_id != cases[other].group_id]
-    common = find_common_scenes(sketches) if alike else {}
-    fixed = {index for index, fraction in common.items() if fraction >= _FIXED_CAMERA}
-    doubtful = [pair for pair in alike if fixed.intersection(pair) or all(is_named[index] for index in pair)]
+    candidates = [
+        (first, second) for first, second in find_copies(sketches) if cases[first].group_id != cases[second].group_id
+    ]
+    common_scenes = find_common_scenes(sketches) if candidates else {}
+    fixed_camera_indices = {index for index, fraction in common_scenes.items() if fraction >= _FIXED_CAMERA_FRACTION}
+    pairs_to_verify = [
+        pair
+        for pair in candidates
+        if fixed_camera_indices.intersection(pair) or all(has_given_ids[index] for index in pair)
+    ]
     refuted: set[tuple[int, int]] = set()
     misleading: set[int] = set()
     refutations: Counter[int] = Counter()
-    distances = {(one, other): _measure_distance(sketches[one], sketches[other]) for one, other in doubtful}
-    for one, other in sorted(doubtful, key=distances.__getitem__):
-        if refutations[other] >= _MOST_REFUTATIONS:
-            refuted.add((one, other))
-        elif _files_show_two_subjects(cases[one], cases[other], one in common or other in common):
-            refuted.add((one, other))
-            refutations[other] += 1
-            if not _sketches_show_two_subjects(sketches[one], sketches[other]):
-                misleading.update((one, other))
-    return Copies([pair for pair in alike if pair not in refuted], misleading)
+    distances = {
+        (first, second): _measure_distance(sketches[first], sketches[second]) for first, second in pairs_to_verify
+    }
+    for first, second in sorted(pairs_to_verify, key=distances.__getitem__):
+        if refutations[second] >= _MAX_REFUTATIONS:
+            refuted.add((first, second))
+        elif _files_show_two_subjects(cases[first], cases[second], first in common_scenes or second in common_scenes):
+            refuted.add((first, second))
+            refutations[second] += 1
+            if not _sketches_show_two_subjects(sketches[first], sketches[second]):
+                misleading.update((first, second))
+    return VerifiedCopies([pair for pair in candidates if pair not in refuted], misleading)
 
 
 def find_copied_sketches(
-    earlier: Sequence[str], later: Sequence[Case], is_named: Sequence[bool]
+    earlier: Sequence[str], later: Sequence[Case], has_given_ids: Sequence[bool]
 ) -> list[tuple[int, int]]:
-    """Return the index of an earlier sketch and of a later case for each copy, if the earlier files are not at hand.
+    """Return (index in ``earlier``, index in ``later``) for each copy, when only sketches of the earlier files exist.
 
-    ``is_named`` says which groups of the later cases are patients' ids.
+    ``has_given_ids`` marks the later cases whose group is a real patient id.
     """
     sketches = [*earlier, *(case.sketch for case in later)]
-    alike = [(one, other) for one, other in find_copies(sketches) if one < len(earlier) <= other]
-    common = find_common_scenes(sketches) if alike else {}
-    fixed = [index for index, fraction in common.items() if fraction >= _FIXED_CAMERA]
-    sample = {index: _get_probes(sketches[index]) for index in sorted(fixed)[:: 1 + len(fixed) // _SCENE_SAMPLE]}
+    candidates = [(first, second) for first, second in find_copies(sketches) if first < len(earlier) <= second]
+    common_scenes = find_common_scenes(sketches) if candidates else {}
+    fixed_camera_indices = [index for index, fraction in common_scenes.items() if fraction >= _FIXED_CAMERA_FRACTION]
+    sample = {
+        index: _get_probes(sketches[index])
+        for index in sorted(fixed_camera_indices)[:: 1 + len(fixed_camera_indices) // _SCENE_SAMPLE_SIZE]
+    }
 
-    def is_copy(one: int, other: int) -> bool:
-        is_common_scene = one in common or other in common
-        has_given_id = is_named[other - len(earlier)]
+    def is_copy(first: int, second: int) -> bool:
+        is_common_scene = first in common_scenes or second in common_scenes
+        has_given_id = has_given_ids[second - len(earlier)]
         if not is_common_scene and not has_given_id:
             return True
-        if _sketches_show_two_subjects(sketches[one], sketches[other], may_have_marks=not is_common_scene):
+        if _sketches_show_two_subjects(sketches[first], sketches[second], may_have_marks=not is_common_scene):
             return False
-        scenes = [probes[0] for index, probes in sample.items() if index not in (one, other)]
-        if has_given_id and common.get(one, 0) >= _FIXED_CAMERA and scenes:
-            return _share_a_subject(sketches[one], sketches[other], np.stack(scenes))
+        scenes = [probes[0] for index, probes in sample.items() if index not in (first, second)]
+        if has_given_id and common_scenes.get(first, 0) >= _FIXED_CAMERA_FRACTION and scenes:
+            return _share_a_subject(sketches[first], sketches[second], np.stack(scenes))
         return True
 
-    return [(one, other - len(earlier)) for one, other in alike if is_copy(one, other)]
+    return [(first, second - len(earlier)) for first, second in candidates if is_copy(first, second)]
 
 
 def _get_probes(sketch: str) -> Array:
@@ -144,10 +159,11 @@ def _get_probes(sketch: str) -> Array:
     return clip[choose_probes(len(clip))]
 
 
-def _measure_distance(one: str, other: str) -> float:
+def _measure_distance(sketch: str, other_sketch: str) -> float:
     """Return how far the probes of one sketch are from the frames of the other."""
     return min(
-        _measure_peak(_get_probes(first), decode_sketch(second)) for first, second in ((one, other), (other, one))
+        _measure_peak(_get_probes(first), decode_sketch(second))
+        for first, second in ((sketch, other_sketch), (other_sketch, sketch))
     )
 
 
@@ -157,41 +173,46 @@ def _measure_peak(probes: Array, frames: Array) -> float:
     return float(np.abs(probes - nearest).max())
 
 
-def _share_a_subject(one: str, other: str, scenes: Array) -> bool:
+def _share_a_subject(sketch: str, other_sketch: str, scenes: Array) -> bool:
     """Whether two sketches agree on something that is not in their scene, given thumbnails [N,H,W] of other cases."""
-    probes = _get_probes(one)
-    adapted = np.concatenate([_match_probes(probes[:1], scene[None])[1] for scene in scenes])
-    nearest = np.argsort(np.square(adapted - probes[0]).sum((1, 2)))[:_SCENE_NEIGHBOURS]
-    empty_scene = np.median(adapted[nearest], axis=0, keepdims=True)
-    return _CLOSER_THAN_SCENE * _measure_distance(one, other) < _measure_peak(probes, empty_scene)
+    probes = _get_probes(sketch)
+    matched_scenes = np.concatenate([_match_probes(probes[:1], scene[None])[1] for scene in scenes])
+    nearest = np.argsort(np.square(matched_scenes - probes[0]).sum((1, 2)))[:_SCENE_NEIGHBOURS]
+    empty_scene = np.median(matched_scenes[nearest], axis=0, keepdims=True)
+    return _SCENE_DISTANCE_RATIO * _measure_distance(sketch, other_sketch) < _measure_peak(probes, empty_scene)
 
 
-def _sketches_show_two_subjects(one: str, other: str, may_have_marks: bool = False) -> bool:
-    """Compare the thumbnails of two look-alikes."""
+def _sketches_show_two_subjects(sketch: str, other_sketch: str, may_have_marks: bool = False) -> bool:
+    """Whether the thumbnails of a candidate pair show two subjects. ``may_have_marks`` tolerates overlays."""
 
     def differ(probes: Array, frames: Array) -> bool:
-        spots = _find_spots(probes, frames, _THUMBNAILS)
+        differences = _find_differences(probes, frames, _THUMBNAIL_SCALE)
         if may_have_marks:
-            return spots.moves or bool(spots.brighter.any() and spots.darker.any())
-        return spots.moves or bool(spots.brighter.any() or spots.darker.any())
+            return differences.has_motion or bool(differences.brighter.any() and differences.darker.any())
+        return differences.has_motion or bool(differences.brighter.any() or differences.darker.any())
 
-    return differ(_get_probes(one), decode_sketch(other)) and differ(_get_probes(other), decode_sketch(one))
+    return differ(_get_probes(sketch), decode_sketch(other_sketch)) and differ(
+        _get_probes(other_sketch), decode_sketch(sketch)
+    )
 
 
-def _files_show_two_subjects(one: Case, other: Case, is_common_scene: bool) -> bool:
-    """Compare the frames of two look-alikes. Those that cannot be read stay copies; their reader reports them."""
+def _files_show_two_subjects(first: Case, second: Case, is_common_scene: bool) -> bool:
+    """Whether the frames of a candidate pair show two subjects. An unreadable pair counts as copies."""
 
     def compare() -> bool:
-        sizes = [image_size(case.streams["video"]) for case in (one, other)]
-        height, width = np.min([*sizes, (_MOST_SIDE, _MOST_SIDE)], axis=0).tolist()
-        stroke = 0 if is_common_scene else round(_STROKE * max(height, width))
-        (probes, frames), (other_probes, other_frames) = (_read_grey(case, height, width) for case in (one, other))
+        sizes = [image_size(case.streams["video"]) for case in (first, second)]
+        height, width = np.min([*sizes, (_MAX_IMAGE_SIDE, _MAX_IMAGE_SIDE)], axis=0).tolist()
+        stroke = 0 if is_common_scene else round(_MAX_STROKE_FRACTION * max(height, width))
+        probes, frames = _read_grey(first, height, width)
+        other_probes, other_frames = _read_grey(second, height, width)
         differ = functools.partial(_differ_in_a_spot, stroke=stroke)
         return differ(probes, other_frames) and differ(other_probes, frames)  # either may be a part of the other
 
-    question = f"two subjects {one.recording} {other.recording} {len(one.sketch)} {len(other.sketch)} {is_common_scene}"
+    query = (
+        f"two subjects {first.recording} {second.recording} {len(first.sketch)} {len(second.sketch)} {is_common_scene}"
+    )
     try:
-        return recall(question, FileVersion.of(one.streams["video"].paths[0]), bool, compare)
+        return recall(query, FileVersion.of(first.streams["video"].paths[0]), bool, compare)
     except DataError:
         return False
 
@@ -201,7 +222,7 @@ def _read_grey(case: Case, height: int, width: int) -> tuple[Array, Array]:
     probes = choose_probes(case.frames)
     indices: Sequence[int] = range(case.frames)
     if len(decode_sketch(case.sketch)) < case.frames:
-        nearby = {probe + offset for probe in probes for offset in range(-_NEIGHBOURS, _NEIGHBOURS + 1)}
+        nearby = {probe + offset for probe in probes for offset in range(-_NEIGHBOUR_FRAMES, _NEIGHBOUR_FRAMES + 1)}
         indices = sorted(index for index in nearby if index in indices)
     images = (Image.fromarray(image).convert("L") for image in read_images(case.streams["video"], indices))
     frames = np.stack([np.asarray(image.resize((width, height), Image.Resampling.BILINEAR)) for image in images])
@@ -215,8 +236,8 @@ def _match_probes(probes: Array, frames: Array) -> tuple[Array, Array]:
     centred = frames - frames.mean((1, 2), np.float32, keepdims=True)
     standardised = centred / centred.std((1, 2), keepdims=True).clip(min=1)
     for probe in probes:
-        adapted = standardised * probe.std() + probe.mean()
-        nearest.append(adapted[np.square(adapted - probe).sum((1, 2)).argmin()])
+        rescaled = standardised * probe.std() + probe.mean()
+        nearest.append(rescaled[np.square(rescaled - probe).sum((1, 2)).argmin()])
     return probes, np.stack(nearest)
 
 
@@ -224,19 +245,21 @@ def _differ_in_a_spot(probes: Array, frames: Array, stroke: int) -> bool:
     """Whether probes [T,H,W] show a subject that the nearest frames lack. Marks of ``stroke`` pixels may differ."""
     from scipy import ndimage
 
-    spots = _find_spots(probes, frames, _FRAMES)
-    return spots.moves or bool(ndimage.minimum_filter(spots.brighter | spots.darker, stroke + 1, mode="constant").any())
+    differences = _find_differences(probes, frames, _FRAME_SCALE)
+    return differences.has_motion or bool(
+        ndimage.minimum_filter(differences.brighter | differences.darker, stroke + 1, mode="constant").any()
+    )
 
 
-def _find_spots(probes: Array, frames: Array, scale: _Scale) -> _Spots:
+def _find_differences(probes: Array, frames: Array, scale: _ComparisonScale) -> _Differences:
     """Return where probes [T,H,W] differ from the nearest frames by more than noise and compression explain."""
     from scipy import ndimage  # it loads slowly, and most data have no look-alikes
 
     pair = ndimage.gaussian_filter(np.stack(_match_probes(probes, frames)), scale.blur, axes=(2, 3))
     difference = pair[0] - pair[1]
-    noise = max(scale.least_contrast, _ABOVE_NOISE * np.quantile(np.abs(difference), _NOISE_QUANTILE))
+    noise = max(scale.min_contrast, _NOISE_FACTOR * np.quantile(np.abs(difference), _NOISE_QUANTILE))
     shared_edges = ndimage.morphological_gradient(pair, (1, 1, scale.edge_width, scale.edge_width)).min(0)
-    allowed = noise + _EDGE_TOLERANCE * shared_edges
-    moves = bool((np.abs(difference - np.median(difference, axis=0)) > allowed).any())
+    tolerance = noise + _EDGE_TOLERANCE * shared_edges
+    moves = bool((np.abs(difference - np.median(difference, axis=0)) > tolerance).any())
     is_still = np.ptp(pair, axis=1).min(0).max() <= 2 * noise
-    return _Spots(moves, is_still & (difference > allowed).all(0), is_still & (difference < -allowed).all(0))
+    return _Differences(moves, is_still & (difference > tolerance).all(0), is_still & (difference < -tolerance).all(0))

@@ -1,4 +1,4 @@
-"""Refuse invalid targets when a data set is indexed, before they cause an index out of range or a NaN loss."""
+"""Validate targets when a data set is indexed, before they can cause an index error or a NaN loss."""
 
 import math
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from medvid_core.tasks import task_of
 
 
 def check_index(index: Index) -> None:
-    """Refuse case ids that occur twice, and invalid targets.
+    """Check that case ids are unique, and that all targets are valid.
 
     Raises:
         DataError: one error names all such cases.
@@ -31,15 +31,16 @@ def check_index(index: Index) -> None:
 
 def _are_targets_valid(cases: Sequence[Case], output: OutputSpec) -> bool:
     """Whether `check_targets` would accept the targets of whole videos. This checks all of them at once."""
-    task, name = task_of(output), output.name
+    task = task_of(output)
+    name = output.name
     if not (targets := [case.targets[name] for case in cases if name in case.targets]):
         return True
     try:
         values = np.array(targets, np.float64).reshape(len(targets), len(output.classes) if task.several else 1)
     except TypeError, ValueError:
         return False
-    known = ~np.isnan(values)
-    return bool(known.any(1).all()) and not len(task.wrong_values(output, values[known])[0])
+    is_known = ~np.isnan(values)
+    return bool(is_known.any(1).all()) and not len(task.wrong_values(output, values[is_known])[0])
 
 
 def _check_cases(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
@@ -54,11 +55,11 @@ def _check_cases(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
 
 
 def _check_points(index: Index) -> None:
-    """Refuse points that were given as fractions of the image: all of them then lie within a pixel of its corner."""
+    """Reject points given as fractions of the image size, which all lie within one pixel of its corner."""
     frames = (
-        frame for case in index.cases if case.points for named in case.points.values() for frame in named.values()
+        frame for case in index.cases if case.points for by_frame in case.points.values() for frame in by_frame.values()
     )
-    coordinates = [each for frame in frames for point in frame for each in point if not math.isnan(each)]
+    coordinates = [value for frame in frames for point in frame for value in point if not math.isnan(value)]
     if coordinates and min(coordinates) >= 0 and max(coordinates) <= 1:
         raise DataError(
             "All points lie within one pixel of the corner of the image. Give x and y in pixels of the recording, not "
@@ -67,18 +68,20 @@ def _check_points(index: Index) -> None:
 
 
 def check_targets(case: Case, outputs: Sequence[OutputSpec]) -> None:
-    """Refuse a case whose targets do not fit the outputs.
+    """Check that the targets of a case fit the outputs.
 
     Raises:
         DataError: the message names the case, the output and the value.
     """
     for output in outputs:
-        name, several, count = output.name, task_of(output).several, len(output.classes)
+        name = output.name
+        several = task_of(output).several
+        count = len(output.classes)
         if name in case.targets:
             values = np.asarray(case.targets[name], np.float64).reshape(-1)
             if len(values) != (count if several else 1) or np.isnan(values).all():
-                wanted = f"{count} numbers" if several and count > 1 else "a number"
-                raise _build_error(case, output, case.targets[name], f"{wanted}; leave it out where it is unknown")
+                expected = f"{count} numbers" if several and count > 1 else "a number"
+                raise _build_error(case, output, case.targets[name], f"{expected}; leave it out where it is unknown")
             _check_values(case, output, values)
         if name in case.frame_targets:
             values = np.asarray(case.frame_targets[name], np.float64)
@@ -87,12 +90,12 @@ def check_targets(case: Case, outputs: Sequence[OutputSpec]) -> None:
             _check_values(case, output, values)
         for frame, points in case.points.get(name, {}).items():
             if len(points) != count or not 0 <= frame < case.frames:
-                wanted = f"{count} points in frames 0 to {case.frames - 1}"
-                raise _build_error(case, output, f"{len(points)} points in frame {frame}", wanted)
+                expected = f"{count} points in frames 0 to {case.frames - 1}"
+                raise _build_error(case, output, f"{len(points)} points in frame {frame}", expected)
 
 
 def _check_values(case: Case, output: OutputSpec, values: np.ndarray[Any, Any]) -> None:
-    """Refuse values that are not a number, class, grade, or yes or no, as the task requires; NaN means unknown."""
+    """Check that each value is a number, class, grade or binary label, as the task requires; NaN means unknown."""
     wrong, allowed = task_of(output).wrong_values(output, values[~np.isnan(values)])
     if len(wrong):
         raise _build_error(case, output, f"{wrong[0]:g}", allowed)
@@ -105,7 +108,7 @@ def _build_error(case: Case, output: OutputSpec, value: object, allowed: str) ->
 
 
 def classify_anomaly_labels(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> str:
-    """Say what is marked as abnormal: ``frames``, ``videos`` or ``none``. Other tasks get an empty string."""
+    """Return the level at which anomalies are labelled: ``frames``, ``videos`` or ``none``; empty for other tasks."""
     if [output.task for output in outputs] != ["anomaly"]:
         return ""
     if of_frames(cases, outputs[0]).any():
@@ -120,7 +123,7 @@ def select_normal_cases(cases: Sequence[Case], output: OutputSpec) -> list[Case]
 
 def of_frames(cases: Sequence[Case], output: OutputSpec) -> Floats:
     """Return the known labels of the cases' frames, [n]."""
-    found: Floats = np.concatenate(
+    labels: Floats = np.concatenate(
         [np.empty(0), *(np.asarray(case.frame_targets.get(output.name, ()), np.float64) for case in cases)]
     )
-    return found[~np.isnan(found)]
+    return labels[~np.isnan(labels)]

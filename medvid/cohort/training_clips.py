@@ -1,4 +1,4 @@
-"""Make the data set of training: its clips are augmented, and its cases are shared between the loader's workers."""
+"""Build the training data set: augmented clips, with the cases in memory that the loader's workers share."""
 
 import math
 from collections.abc import Sequence
@@ -46,14 +46,14 @@ def build_training_clips(
 
 
 def plan_training_clips(clips: ClipPlan, network: nn.Module, augment: AugmentConfig) -> ClipPlan:
-    """Return how training clips are made: as the network says, or else with cached features if the clips repeat."""
+    """Return the plan for loading training clips: the network's own, or else cached features if the clips repeat."""
     training_clips = find_methods(network).training_clips
-    own = None if training_clips is None else training_clips(clips)
-    if own or not has_augmentation(augment, clips.config.patch):
-        return own or clips.adapt_to(network)
+    custom_plan = None if training_clips is None else training_clips(clips)
+    if custom_plan or not has_augmentation(augment, clips.config.patch):
+        return custom_plan or clips.adapt_to(network)
     cached = clips.adapt_to(network) if augment.variants or augment.skip_encoder else clips
-    of_augmented = getattr(cached.features, "read_augmented", None)
-    return replace(cached, pixels=True, augmented_features=of_augmented) if of_augmented else clips
+    read_augmented = getattr(cached.features, "read_augmented", None)
+    return replace(cached, pixels=True, augmented_features=read_augmented) if read_augmented else clips
 
 
 def restrict_mirroring(augment: AugmentConfig, outputs: Sequence[OutputSpec]) -> AugmentConfig:

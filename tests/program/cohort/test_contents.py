@@ -37,14 +37,14 @@ def test_what_is_kept_is_what_was_found(case):
     found = Content.of(case, MASK)
     assert found.shares == (0.5,)
     assert Content.from_dict(json.loads(json.dumps(found.to_dict()))) == found
-    assert found.key == Content.key_of(case, MASK[0])
+    assert found.key == Content.compute_cache_key(case, MASK[0])
 
 
 def test_a_mask_drawn_anew_is_noticed_and_one_touched_is_not(case):
     """A file of the same size with other pixels is another mask; one with a new time alone is the same."""
     before, path = Content.of(case, MASK), case.streams["mask"].paths[1]
     os.utime(path, ns=(1, 1))
-    assert Content.key_of(case, MASK[0]) != before.key
+    assert Content.compute_cache_key(case, MASK[0]) != before.key
     assert Content.of(case, MASK).digest == before.digest
     size = os.path.getsize(path)
     image = np.zeros((6, 8), np.uint8)
@@ -59,7 +59,16 @@ def test_a_mask_drawn_anew_is_noticed_and_one_touched_is_not(case):
 def test_the_key_holds_what_is_predicted_and_annotated(case):
     other = (OutputSpec(name="mask", task="segmentation", classes=("background", "lesion", "fluid")),)
     half = Case(case_id="a", group_id="a", frames=2, streams=case.streams, labelled=(0,))
-    assert len({Content.key_of(case, MASK[0]), Content.key_of(case, other[0]), Content.key_of(half, MASK[0])}) == 3
+    assert (
+        len(
+            {
+                Content.compute_cache_key(case, MASK[0]),
+                Content.compute_cache_key(case, other[0]),
+                Content.compute_cache_key(half, MASK[0]),
+            }
+        )
+        == 3
+    )
 
 
 def test_a_mask_that_cannot_be_read_costs_its_case(case):
@@ -72,7 +81,7 @@ def test_a_mask_that_cannot_be_read_costs_its_case(case):
 
 def test_of_many_masks_some_are_read(case, monkeypatch):
     """First and last of them; how many there are still counts, and a change of the size of any is noticed."""
-    monkeypatch.setattr(contents, "MOST_MASKS", 2)
+    monkeypatch.setattr(contents, "MAX_SCANNED_MASKS", 2)
     more = {name: replace(source, paths=(source.paths[0],) * 9) for name, source in case.streams.items()}
     long = replace(case, case_id="long", frames=9, streams=more)
     read, real = [], contents.read_case_masks

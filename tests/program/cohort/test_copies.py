@@ -14,7 +14,7 @@ from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.identity import identify
 from medvid.cohort.memory import Memory
 from medvid.cohort.recognition import recognise_patients
-from medvid.cohort.splits import find_shared, split_cases
+from medvid.cohort.splits import find_overlap_ids, split_cases
 from medvid.runs.flaws import collect_flaws
 from medvid.settings.split import SplitConfig
 from medvid_core import DataError
@@ -120,7 +120,7 @@ def test_copies_that_leave_nobody_to_test_mark_the_score(tmp_path):
 
 @pytest.mark.parametrize(("most_frames", "joined"), [(50_000, "a small trimmed"), (10, "a small")])
 def test_copies_of_a_video_are_one_patient(tmp_path, others, monkeypatch, most_frames, joined):
-    monkeypatch.setattr(copies, "_MOST_FRAMES", most_frames)
+    monkeypatch.setattr(copies, "_MAX_DATASET_FRAMES", most_frames)
     frames = [np.roll(draw_tissue(0), 4 * step, 1) for step in range(16)]
     cases = [
         save_video(tmp_path / "a.mp4", frames),
@@ -217,7 +217,7 @@ def test_a_run_knows_a_copy_with_or_without_calipers_under_another_patient(tmp_p
 
 
 def test_copies_are_found_across_blocks(tmp_path, monkeypatch):
-    monkeypatch.setattr(copies, "_BLOCK", 8)
+    monkeypatch.setattr(copies, "_BLOCK_SIZE", 8)
     cases = [save_still(tmp_path / f"{n}.jpg", draw_tissue(n % 30, 48 + n // 30 * 20)) for n in range(60)]
     assert list_joined(cases) == sorted(f"{n} {n + 30}" for n in range(30))
 
@@ -285,7 +285,7 @@ def test_a_given_split_keeps_each_patient_in_the_last_part():
     cases = [make_case(name, name[0], split=part) for name, part in GIVEN.items()]
     splits = split_cases(cases, SplitConfig())
     assert list_ids(splits) == ["c1", "b2", "a3 d1"]
-    assert find_shared(cases, splits, SplitConfig()) == ("a1", "a2", "b1")
+    assert find_overlap_ids(cases, splits, SplitConfig()) == ("a1", "a2", "b1")
     assert list_ids(split_cases(cases, SplitConfig(keep_shared=True))) == ["a1 b1 c1", "a2 b2", "a3 d1"]
     with pytest.raises(DataError, match=r"all 2 training cases .*split.keep_shared=true"):
         split_cases(cases[:5], SplitConfig())
@@ -298,5 +298,5 @@ def test_given_folds_train_on_no_tested_or_held_out_patient(tmp_path):
     config = SplitConfig(file=str(tmp_path / "folds.json"), fold=0)
     splits = split_cases(cases, config)
     assert list_ids(splits) == ["c1", "", "a1 b1"]
-    assert find_shared(cases, splits, config) == ("a2", "d1")
+    assert find_overlap_ids(cases, splits, config) == ("a2", "d1")
     assert list_ids(split_cases(cases, replace(config, keep_shared=True)))[0] == "a2 c1 d1"

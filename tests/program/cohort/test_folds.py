@@ -12,7 +12,7 @@ from sklearn.model_selection import StratifiedGroupKFold
 from medvid.cohort.contents import Content
 from medvid.cohort.folds import Folds
 from medvid.cohort.splits import split_cases, straddles
-from medvid.cohort.strata import imbalance_of, strata
+from medvid.cohort.strata import compute_imbalance, compute_strata
 from medvid.experiments.cv.make_folds import check_classes, lacking, make_folds, stratified_folds
 from medvid.settings.split import SplitConfig
 from medvid.testing.parity import read_values
@@ -127,7 +127,7 @@ def test_the_most_even_of_several_shuffles_is_taken():
     one, ten = divided(cases, 4, attempts=1), divided(cases, 4, attempts=10)
     shares = np.eye(3)[[one.targets["view"] for one in cases]]
     tried = [
-        imbalance_of(
+        compute_imbalance(
             stratified_folds([c.group_id for c in cases], [c.targets["view"] for c in cases], 4, seed),
             shares,
             np.ones(60),
@@ -141,8 +141,8 @@ def test_the_most_even_of_several_shuffles_is_taken():
 
 def test_imbalance_by_hand():
     """Two folds of two cases; one holds the thing in both, the other in none: each is off by a half, twice."""
-    assert imbalance_of(np.array([0, 0, 1, 1]), np.array([[1.0], [1], [0], [0]]), np.ones(4)) == 1.0
-    assert imbalance_of(np.array([0, 1, 0, 1]), np.array([[1.0], [1], [0], [0]]), np.ones(4)) == 0.0
+    assert compute_imbalance(np.array([0, 0, 1, 1]), np.array([[1.0], [1], [0], [0]]), np.ones(4)) == 1.0
+    assert compute_imbalance(np.array([0, 1, 0, 1]), np.array([[1.0], [1], [0], [0]]), np.ones(4)) == 0.0
 
 
 def read_mask(source, frames):
@@ -189,13 +189,13 @@ def test_the_compound_stratum(readable):
     """Type, quarter of annotated frames, more or less of each class than the median."""
     cases = [segmented("a", 1, (0,), "cyst"), segmented("b", 2, (0, 1), "cyst"), segmented("c", 3, None, "tumour")]
     contents = [Content.of(one, (MASK,)) for one in cases]
-    words = strata(cases, (MASK,), contents, "auto")
+    words = compute_strata(cases, (MASK,), contents, "auto")
     assert words == [
         ("cyst", "quarter 1", "low", "low"),
         ("cyst", "quarter 2", "low", "low"),
         ("tumour", "quarter 4", "high", "high"),
     ]
-    assert strata(cases, (MASK,), contents, "none") == [(), (), ()]
+    assert compute_strata(cases, (MASK,), contents, "none") == [(), (), ()]
 
 
 def test_what_else_folds_are_balanced_by():
@@ -207,7 +207,7 @@ def test_what_else_folds_are_balanced_by():
             Case(case_id=str(n), group_id="p", frames=1, streams={}, targets={} if v is None else {name: v})
             for n, v in enumerate(values)
         ]
-        return [each[0] for each in strata(cases, (output,), [Content(frozenset())] * len(cases), "auto")]
+        return [each[0] for each in compute_strata(cases, (output,), [Content(frozenset())] * len(cases), "auto")]
 
     signs = OutputSpec(name="signs", task="multilabel", classes=("x", "y"))
     assert words(signs, signs=[(1, 1), (0, 1), (0, 0), None]) == ["x+y", "y", "no label", "unknown"]
@@ -223,7 +223,10 @@ def test_what_else_folds_are_balanced_by():
     stall = OutputSpec(name="stall", task="anomaly", classes=("stall",))
     by_frames = Case(case_id="f", group_id="p", frames=2, streams={}, frame_targets={"stall": (0.0, 1.0)})
     by_case = Case(case_id="c", group_id="p", frames=2, streams={}, targets={"stall": 0})
-    assert strata([by_frames, by_case], (stall,), [Content(frozenset())] * 2, "auto") == [("abnormal",), ("normal",)]
+    assert compute_strata([by_frames, by_case], (stall,), [Content(frozenset())] * 2, "auto") == [
+        ("abnormal",),
+        ("normal",),
+    ]
 
 
 CASES = [case("a1", "a"), case("a2", "a"), case("b1", "b", 1), case("c1", "c", 1), case("d1", "d")]

@@ -45,7 +45,7 @@ def manifest(tmp_path):
 
 def start_again(manifest, monkeypatch):
     """Return the index as a new process would make it, and the names of the files that it has opened."""
-    for cached in (video._probe, recordings._hash_pictures):
+    for cached in (video._probe, recordings._hash_image_data):
         cached.cache_clear()
     opened, real = set(), av.open
     with monkeypatch.context() as patch:
@@ -74,7 +74,7 @@ def test_a_damaged_or_blocked_cache_only_costs_time(manifest, monkeypatch, cache
 def test_the_kinds_of_notes_and_times_are_kept(tmp_path):
     info = CineInfo(2, times_s=Stamps((0.0, 0.5), 30.0), notes=("a doubt", Remark("note", "a remark")))
     for learn in (lambda: known_files.PlainInfo.pack(info), None):
-        with known_files.remembering_files(tmp_path):
+        with known_files.open_file_cache(tmp_path):
             found = known_files.recall("header", FileVersion("a", 1, 2), known_files.PlainInfo, learn).unpack()
     assert (found, found.times_s.header_fps, list(map(type, found.notes))) == (info, 30.0, [str, Remark])
 
@@ -98,4 +98,4 @@ def test_what_a_users_reader_has_returned_is_not_kept(vtus, monkeypatch, cache):
     for reader, is_kept in (("my_reader:read_masks", False), ("frames", True)):
         cases = [replace(case, streams={"mask": replace(case.streams["mask"], reader=reader)}) for case in index.cases]
         scan_unknown_contents(cases, index.outputs, str(cache))
-        assert bool(known_files.load_facts(str(cache), "masks", contents.Content)) == is_kept
+        assert bool(known_files.load_file_cache(str(cache), "masks", contents.Content)) == is_kept

@@ -176,7 +176,7 @@ def test_a_memory_is_written_as_its_plain_data(monkeypatch, key, count):
         for case in some
     ]
     wanted = json.dumps(memory.to_dict())
-    monkeypatch.setattr("medvid.cohort.memory._AT_ONCE", 4)
+    monkeypatch.setattr("medvid.cohort.memory._CASES_PER_BATCH", 4)
     assert "".join(Memory.json_of(some, clips)) == wanted
 
 

@@ -80,7 +80,7 @@ def test_the_loser_of_the_race_waits_for_the_winner(home, monkeypatch):
     monkeypatch.setattr(
         pseudonyms.time, "sleep", lambda _: key_file().write_bytes(b"\xef\xbb\xbf" + b"AB" * 32 + b"\r\n")
     )
-    assert pseudonyms._key(key_file()) == b"\xab" * 32
+    assert pseudonyms._load_key(key_file()) == b"\xab" * 32
 
 
 def test_a_damaged_key_is_not_replaced(home):
