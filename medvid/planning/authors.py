@@ -1,4 +1,4 @@
-"""What the author of a model imports of planning. It imports no torch, so that candidates can be listed quickly."""
+"""The planning API for authors of models. It imports no torch, so that candidates can be listed quickly."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from medvid.planning.survey import Survey
 
 HANDFUL = 8
-"""Fewer patients than this choose a checkpoint by chance, and do not show in which ways anatomy may lie."""
+"""Fewer patients than this select a checkpoint only by chance, and do not show how the anatomy may be oriented."""
 
 FEW_PATIENTS = 50
 """Fewer training patients than this get more regularisation: mirrored clips, patches, and no large network."""
@@ -22,18 +22,21 @@ FEW_PATIENTS = 50
 
 @dataclass(frozen=True, kw_only=True)
 class SpecialCandidate(Candidate):
-    """A candidate with rules of its own. A plugin's subclass may add the fields that these rules read.
+    """A candidate with custom planning rules. A plugin's subclass may add the fields that these rules read.
 
     Attributes:
-        select: a reference to ``(candidates, demand) -> candidates``. It gets all candidates for the data's tasks
-            and a `Demand`, and returns those that are in question.
-        selected_by: the ``model.…`` keys that ``select`` follows. A user who sets only these still gets a plan.
-        schedule: a reference to a subclass of `medvid.planning.budget.Schedule`, which counts its work otherwise.
+        select: a reference to a function ``(candidates, demand) -> candidates``. It gets all candidates for the data's
+            tasks and a `Demand`, and returns those that are eligible.
+        selected_by: the ``model.…`` keys that ``select`` takes into account. A user who sets only these still gets a
+            plan.
+        schedule: a reference to a subclass of `medvid.planning.budget.Schedule` with a custom cost model.
         downloads: a reference to ``(settings) -> Weights`` or None, for a further file that `Candidate.inspect` uses.
-            It is fetched before the plan is made. With a parameter ``lacking``, that function gets the errors of
-            failed downloads, by name.
-        lr_minutes: its ``optimizer.lr`` suits so many minutes of one core, or more. Less time gets a higher rate.
-        needs_gpu: whether it is in question only on a GPU's experimental paths, or to go on training its own model.
+            It is downloaded before the plan is made. If that function has a parameter ``lacking``, it gets the errors
+            of failed downloads, by name.
+        lr_minutes: the budget, in minutes of one core, from which its ``optimizer.lr`` is suitable. A shorter budget
+            gets a higher rate.
+        needs_gpu: whether it is eligible only on a GPU with the experimental paths enabled, or to continue training
+            its own model.
     """
 
     select: str = ""
@@ -47,23 +50,23 @@ class SpecialCandidate(Candidate):
     def is_specialised(self) -> bool:
         """Whether it is made for one kind of data, with a recipe and a frame size that suit nothing else.
 
-        If ``select`` leaves it in question, it goes before the others with the same weights.
+        If ``select`` keeps it, it is preferred to the other candidates with the same weights.
         """
         return False
 
 
 @dataclass(frozen=True, kw_only=True)
 class Demand:
-    """What a network is wanted for; see `SpecialCandidate.select`.
+    """The requirements by which candidates are selected; see `SpecialCandidate.select`.
 
     Attributes:
-        data: the survey of the data.
-        segments: for classes of frames, ``long`` if they last so long that their frames are taken too far apart to
-            show motion, ``short`` for briefer ones, and ``instants`` for those of a single frame; otherwise empty.
-        given: the user's own settings.
+        data: the statistics of the data set.
+        segments: the duration of the labelled segments, for per-frame classes: ``long`` if frames are sampled too far
+            apart to show motion, ``short`` for briefer ones, and ``instants`` for single frames. Otherwise empty.
+        given: the settings that the user has given.
         weights: the user's weights, if any.
-        is_trained: whether these are a whole trained model, which settles the network.
-        chooses_weights: false if the user has chosen the weights, random ones included.
+        is_trained: whether these are a complete trained model, which determines the network.
+        chooses_weights: False if the user has chosen the weights, including random ones.
     """
 
     data: Survey
@@ -76,10 +79,10 @@ class Demand:
 
 @dataclass(frozen=True, kw_only=True)
 class Outline:
-    """The plan for a candidate, before the candidate's own choices; see `Candidate.inspect`.
+    """The draft plan for a candidate, before the candidate's own choices; see `Candidate.inspect`.
 
     Attributes:
-        data: the survey of the data.
+        data: the statistics of the data set.
         patients: the number of training patients.
         settings: all settings by dotted key, with those of the candidate and the user, and with the planned
             ``clip.size``, ``clip.frames``, ``clip.stride`` and ``clip.patch``.
@@ -93,8 +96,9 @@ class Outline:
 
 
 def choose_temporal_stage(outline: Outline, is_required: bool = False) -> Iterator[Choice]:
-    """Train on single frames and add ``model.temporal_stage``, if the videos and the user's settings allow that."""
-    data, settings = outline.data, outline.settings
+    """Train on single frames and add temporal refinement (``model.temporal_stage``), if videos and settings allow."""
+    data = outline.data
+    settings = outline.settings
     is_free = not outline.fixed & {"clip.frames", "model.temporal_stage"} and settings["clip.blend"] == "mean"
     has_videos = data.even and max(data.length, data.video_length) >= LEAST_FRAMES
     if is_required or settings["model.temporal_stage"] or (is_free and has_videos):

@@ -1,4 +1,4 @@
-"""Write an option down as settings, each with its reason."""
+"""Turn the chosen option into a `Plan`: a list of `Choice` objects, each with its settings and the reason for them."""
 
 import math
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from medvid.planning.authors import HANDFUL, SpecialCandidate
 from medvid.planning.budget import Schedule
 from medvid.planning.layout import ALL_WINDOWS
 from medvid.planning.machine import TUNING_MINUTES
-from medvid.planning.options import LENGTHS, Option, choose_from_videos, omit_fixed, stops_early
+from medvid.planning.options import LENGTH_SETTINGS, PlanOption, choose_from_videos, omit_fixed, stops_early
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import find_foreign_settings, find_given_backbone
 from medvid.settings.loss_terms import find_terms, is_sum
@@ -19,125 +19,143 @@ from medvid_core.plan import Choice
 from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, Settings
 
-_LEFT_TO_METHODS = ("augmentation", "classes", "numbers", "lesions")
+_TOPICS_LEFT_TO_METHODS = ("augmentation", "classes", "numbers", "lesions")
 """The topics on which a plan chooses nothing for a published method."""
 
-_MOST_LR_FACTOR = 2.5
+_MAX_LR_FACTOR = 2.5
 """With a higher learning rate, even the shortest runs learn less."""
 
-_LESIONS = Choice(
+_LESION_CHOICE = Choice(
     "lesions",
     "Dice counts only frames with one, and validation patients set a threshold",
     {"metrics": ("dice-present", "auto"), "train.lesion_threshold": None},
 )
 
-_ANOMALY_LABELS = {
+_ANOMALY_LABEL_PHRASES = {
     "none": ", from normal videos alone",
     "videos": ", from labels of whole videos (multiple-instance learning)",
     "frames": ", from labels of frames",
 }
 
 
-def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: str) -> Plan:
-    """Return the settings of an option, each with its reason."""
-    schedule = chosen.schedule
-    data, candidate = schedule.data, schedule.candidate
-    is_solved = schedule.has_decoder and not schedule.steps  # no loss is ever computed
+def write_down(request: PlanRequest, option: PlanOption, whole_frame_schedule: Schedule, outlook: str) -> Plan:
+    """Return the settings of an option, each with its reason.
+
+    ``whole_frame_schedule`` is the best schedule without patches, to which the reason for patches refers. ``outlook``
+    is appended to the reason for the network.
+    """
+    schedule = option.schedule
+    data = schedule.data
+    candidate = schedule.candidate
+    is_closed_form = schedule.has_decoder and not schedule.steps  # no loss is ever computed
     has_planned_patch = candidate.allows_patches and schedule.patch
     method = request.draft.method
     choices = [
         choose_from_videos(candidate, data.training, schedule.fixed, lacking=request.lacking),
-        chosen.validation,
-        *_describe_clips(schedule, chosen.why_size),
-        _describe_patches(schedule, coarse) if candidate.patches or has_planned_patch else None,
+        option.validation,
+        *_describe_clips(schedule, option.size_reason),
+        _describe_patches(schedule, whole_frame_schedule) if candidate.patches or has_planned_patch else None,
         rules.exploit_stillness(data, candidate),
-        _describe_augmentation(chosen, request.given),
-        None if is_solved else _balance_classes(request, schedule),
-        _describe_steps(schedule, patient=stops_early(request, schedule.fixed)),
+        _describe_augmentation(option, request.given),
+        None if is_closed_form else _balance_classes(request, schedule),
+        _describe_steps(schedule, has_early_stopping=stops_early(request, schedule.fixed)),
         _describe_batch(schedule),
         _describe_stage(schedule) if schedule.has_temporal_stage else None,
         _describe_decoder(schedule) if schedule.has_decoder else None,
         _describe_shrinking(schedule) if rules.has_numbers(data) else None,
-        _LESIONS if data.has_lesions else None,
+        _LESION_CHOICE if data.has_lesions else None,
         _describe_memory(schedule),
         *(_describe_checks(schedule) if data.test else ()),
         _describe_precision(schedule),
         *(_describe_gpu(schedule) if schedule.steps else ()),
     ]
-    made = [omit_fixed(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
+    planned = [omit_fixed(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
     if method:
-        named = Choice("method", f"that of {method.source}", {"train.method": method.name})
-        named = omit_fixed(named, request.given, request.given)  # the plan names it unless the user has
-        made = [named, *(choice for choice in made if choice.topic not in _LEFT_TO_METHODS)]
+        method_choice = Choice("method", f"that of {method.source}", {"train.method": method.name})
+        method_choice = omit_fixed(method_choice, request.given, request.given)  # the plan names it unless the user has
+        planned = [method_choice, *(choice for choice in planned if choice.topic not in _TOPICS_LEFT_TO_METHODS)]
     weights = candidate.weights if request.chooses_weights else ""
-    remark = _ANOMALY_LABELS.get(data.anomaly_labels, "") + outlook
-    network = _describe_network(request, schedule, remark)
-    return Plan((*_raise_learning_rate(request, schedule, network), *chosen.own, *made), weights)
+    explanation = _ANOMALY_LABEL_PHRASES.get(data.anomaly_labels, "") + outlook
+    network = _describe_network(request, schedule, explanation)
+    return Plan((*_raise_learning_rate(request, schedule, network), *option.extra_choices, *planned), weights)
 
 
 def _raise_learning_rate(request: PlanRequest, schedule: Schedule, network: Choice) -> list[Choice]:
-    """Return the choice of the network and, for a short budget, a higher learning rate than that choice has.
+    """Return the choice of the network and, for a short budget, a further choice with a higher learning rate.
 
-    The best rate falls with the square root of the time. It does not follow the steps, so that the rows of a comparison
-    share it. Other weights, another optimiser and a length that the user has set keep the usual rate.
+    The best rate falls with the square root of the time. It depends on the time and not on the steps, so that all runs
+    of a comparison share it. Other weights, another optimiser or a training length set by the user keep the default.
     """
     candidate = schedule.candidate
     usual_minutes = candidate.lr_minutes if isinstance(candidate, SpecialCandidate) else 0.0
-    factor = min(_MOST_LR_FACTOR, math.sqrt(usual_minutes / (schedule.machine.minutes * schedule.machine.speed)))
-    has_own_weights = candidate.weights and (request.chooses_weights or request.draft.weights)
-    is_changed = request.given.keys() & {"optimizer.name", *LENGTHS} or find_given_backbone(request)
+    factor = min(_MAX_LR_FACTOR, math.sqrt(usual_minutes / (schedule.machine.minutes * schedule.machine.speed)))
+    uses_candidate_weights = candidate.weights and (request.chooses_weights or request.draft.weights)
+    is_changed = request.given.keys() & {"optimizer.name", *LENGTH_SETTINGS} or find_given_backbone(request)
     settings = dict(network.settings)
-    usual = settings.pop("optimizer.lr", None)
-    if factor <= 1 or usual is None or is_changed or not has_own_weights or find_foreign_settings(request, candidate):
+    default_lr = settings.pop("optimizer.lr", None)
+    if (
+        factor <= 1
+        or default_lr is None
+        or is_changed
+        or not uses_candidate_weights
+        or find_foreign_settings(request, candidate)
+    ):
         return [network]
-    raised = float(f"{factor * usual:.2g}")
-    reason = f"a learning rate of {raised:g} instead of {usual:g}, since the run is short"
-    return [replace(network, settings=settings), Choice("optimiser", reason, {"optimizer.lr": raised})]
+    raised_lr = float(f"{factor * default_lr:.2g}")
+    reason = f"a learning rate of {raised_lr:g} instead of {default_lr:g}, since the run is short"
+    return [replace(network, settings=settings), Choice("optimiser", reason, {"optimizer.lr": raised_lr})]
 
 
-def _describe_network(request: PlanRequest, schedule: Schedule, remark: str) -> Choice:
-    """Name the network, with a remark on what has led to it, or would lead to another."""
+def _describe_network(request: PlanRequest, schedule: Schedule, explanation: str) -> Choice:
+    """Return the choice of the network. ``explanation`` says what has led to it, or would lead to another."""
     candidate = schedule.candidate
-    foreign, given, theirs = find_foreign_settings(request, candidate), request.given, request.draft.weights
-    own = {key: value for key, value in candidate.settings.items() if key not in (*foreign, "train.batch_size")}
-    if "schedule.warmup_steps" in given:  # the two exclude each other
-        own.pop("schedule.warmup", None)
-    reason = candidate.summary + remark
-    card = {each.name: each.settings for each in request.draft.model.card.weights}
-    usual = {**card.get(candidate.weights, {}), **candidate.settings}
-    backbones = [name for key, name in find_given_backbone(request).items() if name != usual.get(key)]
-    borrowed = f"with the recipe{'' if schedule.machine.timings else ' and the time estimate'} of: {candidate.summary}"
+    foreign = find_foreign_settings(request, candidate)
+    user_settings = request.given
+    user_weights = request.draft.weights
+    candidate_settings = {
+        key: value for key, value in candidate.settings.items() if key not in (*foreign, "train.batch_size")
+    }
+    if "schedule.warmup_steps" in user_settings:  # the two exclude each other
+        candidate_settings.pop("schedule.warmup", None)
+    reason = candidate.summary + explanation
+    settings_by_weights = {weights.name: weights.settings for weights in request.draft.model.card.weights}
+    default_settings = {**settings_by_weights.get(candidate.weights, {}), **candidate.settings}
+    backbones = [name for key, name in find_given_backbone(request).items() if name != default_settings.get(key)]
+    recipe_phrase = (
+        f"with the recipe{'' if schedule.machine.timings else ' and the time estimate'} of: {candidate.summary}"
+    )
     method = request.draft.method
     has_lost_weights = not request.chooses_weights if candidate.weights else bool(method and method.network.weights)
-    if (theirs is not None and theirs.name != candidate.weights) or backbones:
-        name = theirs.name if theirs else backbones[0]
-        reason = candidate.summary if candidate.summary.startswith(f"{name}, ") else f"{name}, {borrowed}"
-    elif theirs is not None and foreign:  # more time or more patients would not change it
-        reason = f"your trained model, {borrowed}"
-    elif has_lost_weights and not (theirs or request.draft.weights_file):
-        reason = f"random weights, {borrowed}"
+    if (user_weights is not None and user_weights.name != candidate.weights) or backbones:
+        name = user_weights.name if user_weights else backbones[0]
+        reason = candidate.summary if candidate.summary.startswith(f"{name}, ") else f"{name}, {recipe_phrase}"
+    elif user_weights is not None and foreign:  # more time or more patients would not change it
+        reason = f"your trained model, {recipe_phrase}"
+    elif has_lost_weights and not (user_weights or request.draft.weights_file):
+        reason = f"random weights, {recipe_phrase}"
     metrics = {} if method else {"metrics": ("auto",)}
-    return omit_fixed(Choice("network", reason, {**metrics, **own}), given, given)
+    return omit_fixed(Choice("network", reason, {**metrics, **candidate_settings}), user_settings, user_settings)
 
 
-def _describe_clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
-    data, frames = schedule.data, schedule.frames
+def _describe_clips(schedule: Schedule, size_reason: str) -> Iterator[Choice]:
+    data = schedule.data
+    frames = schedule.frames
     height, width = schedule.size
-    yield Choice("size", f"{height} x {width} pixels: {why_size}", {"clip.size": schedule.size})
-    why = schedule.shape_clip(frames)[2]
+    yield Choice("size", f"{height} x {width} pixels: {size_reason}", {"clip.size": schedule.size})
+    reason = schedule.shape_clip(frames)[2]
     if {"clip.frames", "clip.stride"} <= schedule.fixed.keys():
-        why = "the network or your settings fix them"
+        reason = "the network or your settings fix them"
     sampling: Settings = {"clip.sampling": "random", "clip.per_case": schedule.per_case}
     if schedule.has_fixed_clips:
         sampling = {"clip.sampling": "all"}
     elif data.still_share:
         sampling = {**sampling, "clip.per_still": 1}
         if "clip.per_still" not in schedule.fixed:
-            why += f". A video counts as much as {counted(schedule.per_case, 'still')}"
+            reason += f". A video counts as much as {counted(schedule.per_case, 'still')}"
     settings = {"clip.frames": frames, "clip.stride": schedule.stride, **sampling}
     if schedule.overlap is not None:
         settings["clip.overlap"] = schedule.overlap
-    yield Choice("clips", f"{counted(frames, 'frame')} at stride {schedule.stride}: {why}", settings)
+    yield Choice("clips", f"{counted(frames, 'frame')} at stride {schedule.stride}: {reason}", settings)
     if data.level == "clip":
         yield _describe_windows(schedule)
 
@@ -145,23 +163,26 @@ def _describe_clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
 def _describe_windows(schedule: Schedule) -> Choice:
     """Cover each video with windows. A lack of time limits only those that training reads."""
     longest = max(schedule.data.longest, schedule.data.length)
-    covering = math.ceil(longest / (schedule.frames * schedule.stride))
+    num_windows = math.ceil(longest / (schedule.frames * schedule.stride))
     settings = {"clip.windows": ALL_WINDOWS}
-    reason = f"windows cover each video: the longest ({longest:,} frames) takes {covering}"
-    if covering > 1:
+    reason = f"windows cover each video: the longest ({longest:,} frames) takes {num_windows}"
+    if num_windows > 1:
         reason += ". Their answers are averaged, so a finding in only one window has little weight"
-    if schedule.most_windows < covering:
+    if schedule.most_windows < num_windows:
         settings["train.max_windows"] = schedule.most_windows
         reason += f". Training has time for {counted(schedule.most_windows, 'window')} of each video"
     return Choice("scoring", reason, settings)
 
 
-def _describe_patches(schedule: Schedule, on_frames: Schedule) -> Choice:
-    coarse = " x ".join(str(side // on_frames.candidate.output_stride) for side in on_frames.size)
-    reason = f"on whole frames, the output would be {coarse}, where the masks keep a Dice of {on_frames.ceiling:.2f}"
+def _describe_patches(schedule: Schedule, whole_frame_schedule: Schedule) -> Choice:
+    output_size = " x ".join(
+        str(side // whole_frame_schedule.candidate.output_stride) for side in whole_frame_schedule.size
+    )
+    dice = whole_frame_schedule.dice_ceiling
+    reason = f"on whole frames, the output would be {output_size}, where the masks keep a Dice of {dice:.2f}"
     if not schedule.candidate.patches:
         reason = "the structures fill little of the picture"
-    elif rules.is_for_detail(on_frames.candidate):  # no network for whole frames was in question
+    elif rules.is_for_detail(whole_frame_schedule.candidate):  # no network for whole frames was eligible
         reason = "this network is made for patches"
     size = " x ".join(map(str, schedule.patch))
     return Choice(
@@ -169,19 +190,19 @@ def _describe_patches(schedule: Schedule, on_frames: Schedule) -> Choice:
     )
 
 
-def _describe_augmentation(chosen: Option, given: Settings) -> Choice:
-    if "augment.preset" in given:  # it sets all other keys
+def _describe_augmentation(option: PlanOption, user_settings: Settings) -> Choice:
+    if "augment.preset" in user_settings:  # it sets all other keys
         return Choice("augmentation", "augment.preset as set by you")
-    schedule = chosen.schedule
+    schedule = option.schedule
     candidate = replace(schedule.candidate, settings=schedule.fixed)
-    return rules.augmentation(schedule.data, candidate, chosen.patients, schedule.frozen, schedule.variants)
+    return rules.choose_augmentation(schedule.data, candidate, option.patients, schedule.frozen, schedule.variants)
 
 
 def _balance_classes(request: PlanRequest, schedule: Schedule) -> Choice | None:
     is_random = not schedule.has_fixed_clips and schedule.fixed.get("clip.sampling", "random") == "random"
     if is_random and (choice := rules.sample_rare_classes(schedule.data)):
         return choice
-    return rules.class_weights(schedule.data) if _weighs_classes(request, schedule.candidate) else None
+    return rules.choose_class_weights(schedule.data) if _weighs_classes(request, schedule.candidate) else None
 
 
 def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
@@ -190,36 +211,44 @@ def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
     weighted = next((term for term in planned if "class_weights" in term.settings), None)
     if weighted is None or "loss.name" not in request.given:
         return weighted is not None
-    chosen = request.draft.loss_terms
-    return is_sum(chosen) and any(map(weighted.is_same_as, chosen))
+    user_terms = request.draft.loss_terms
+    return is_sum(user_terms) and any(map(weighted.is_same_as, user_terms))
 
 
-def _describe_steps(schedule: Schedule, patient: bool) -> Choice:
-    """Choose the length of training; ``patient``: early stopping counts evaluations, so there is one each epoch."""
-    machine, epochs, steps = schedule.machine, schedule.epochs, schedule.steps
-    validating = min(schedule.val * schedule.data.patients, schedule.read_shares["val"] * schedule.data.videos)
-    few = round(validating) < HANDFUL  # then the last weights are kept
+def _describe_steps(schedule: Schedule, has_early_stopping: bool) -> Choice:
+    """Choose the length of training. Early stopping counts evaluations, so with it there is one in each epoch."""
+    machine = schedule.machine
+    epochs = schedule.epochs
+    steps = schedule.steps
+    val_patients = min(schedule.val * schedule.data.patients, schedule.read_fractions["val"] * schedule.data.videos)
+    if has_early_stopping:
+        evaluate_every = 1
+    elif round(val_patients) < HANDFUL:  # too few to select a checkpoint, so the last weights are kept
+        evaluate_every = epochs
+    else:
+        evaluate_every = math.ceil(epochs / max(1, schedule.validations))
     settings = {
         "train.batch_size": schedule.batch_size,
         "train.epochs": epochs,
-        "train.evaluate_every": 1 if patient else epochs if few else math.ceil(epochs / max(1, schedule.validations)),
+        "train.evaluate_every": evaluate_every,
     }
     is_cut = steps == schedule.fixed.get("train.max_steps")
     if steps < epochs * schedule.epoch_steps and not is_cut:
         settings["train.max_steps"] = steps
-    on = counted(machine.cores, "core") if machine.device == "cpu" else counted(machine.processes, "GPU")
+    hardware = counted(machine.cores, "core") if machine.device == "cpu" else counted(machine.processes, "GPU")
     limit = f"the budget is train.minutes={machine.minutes:g}"
-    why = (
-        limit
-        if schedule.affordable_steps < schedule.useful_steps
-        else f"a plan sets no more epochs than these, although {limit}"
-    )
-    what = f"{counted(epochs, 'epoch')}, about {steps:,} steps of {counted(schedule.batch_size, 'clip')}"
     if not steps:
-        what, why = "no training steps", limit
+        length = "no training steps"
+        cause = limit
     elif is_cut:
-        what, why = f"{counted(steps, 'step')} of {counted(schedule.batch_size, 'clip')}", "train.max_steps is set"
-    return Choice("schedule", f"{what}, about {max(1, schedule.minutes):.0f} min in all on {on}: {why}", settings)
+        length = f"{counted(steps, 'step')} of {counted(schedule.batch_size, 'clip')}"
+        cause = "train.max_steps is set"
+    else:
+        length = f"{counted(epochs, 'epoch')}, about {steps:,} steps of {counted(schedule.batch_size, 'clip')}"
+        is_limited_by_budget = schedule.affordable_steps < schedule.useful_steps
+        cause = limit if is_limited_by_budget else f"a plan sets no more epochs than these, although {limit}"
+    reason = f"{length}, about {max(1, schedule.minutes):.0f} min in all on {hardware}: {cause}"
+    return Choice("schedule", reason, settings)
 
 
 def _describe_stage(schedule: Schedule) -> Choice:
@@ -247,7 +276,7 @@ def _describe_shrinking(schedule: Schedule) -> Choice:
 
 
 def _describe_memory(schedule: Schedule) -> Choice | None:
-    """Divide the batch if it would not fit into the device's memory."""
+    """Use gradient accumulation if the whole batch would not fit into the device's memory."""
     if schedule.accumulate == 1 or not schedule.steps:
         return None
     reason = (
@@ -258,23 +287,27 @@ def _describe_memory(schedule: Schedule) -> Choice | None:
 
 
 def _describe_batch(schedule: Schedule) -> Choice | None:
-    """Say why the timings of a GPU have led to another batch than the usual one."""
-    usual = replace(schedule, batch_factor=1.0)
-    if usual.batch_size == schedule.batch_size:
+    """Explain why the GPU's timings have led to another batch size than the default."""
+    default_schedule = replace(schedule, batch_factor=1.0)
+    if default_schedule.batch_size == schedule.batch_size:
         return None
-    gain = "leaves time for more steps" if schedule.batch_size < usual.batch_size else "costs this GPU little more"
+    gain = (
+        "leaves time for more steps"
+        if schedule.batch_size < default_schedule.batch_size
+        else "costs this GPU little more"
+    )
     reason = (
-        f"{counted(schedule.batch_size, 'clip')} instead of {usual.batch_size}, which {gain}: a step takes "
-        f"{1000 * schedule.step_s:.0f} ms instead of {1000 * usual.step_s:.0f}"
+        f"{counted(schedule.batch_size, 'clip')} instead of {default_schedule.batch_size}, which {gain}: a step takes "
+        f"{1000 * schedule.step_s:.0f} ms instead of {1000 * default_schedule.step_s:.0f}"
     )
     return Choice("batch", reason)
 
 
 def _describe_precision(schedule: Schedule) -> Choice | None:
-    """Take bfloat16 on a CPU for the work that it has made faster."""
+    """Choose bfloat16 for the kinds of work that the benchmark has found faster in it."""
     gains = {}
-    if schedule.training_gain > 1 and schedule.steps:
-        gains["train.precision"] = f"training steps {schedule.training_gain:.1f} times as fast"
+    if schedule.training_speedup > 1 and schedule.steps:
+        gains["train.precision"] = f"training steps {schedule.training_speedup:.1f} times as fast"
     if schedule.encoding_gain > 1:
         gains["train.feature_precision"] = f"the features of training videos {schedule.encoding_gain:.1f} times as fast"
     reason = f"bf16 makes {' and '.join(gains.values())} here; scores are computed in float32"
@@ -293,19 +326,21 @@ def _describe_gpu(schedule: Schedule) -> Iterator[Choice]:
         yield Choice("precision", f"float32, since a trial has failed in half precision: {machine.half_problem}")
     elif machine.fp16:
         yield Choice("precision", "float32: this GPU lacks bf16, and was slower in fp16")
-    is_set_short = schedule.fixed.keys() & LENGTHS and schedule.minutes < TUNING_MINUTES
+    is_set_short = schedule.fixed.keys() & LENGTH_SETTINGS and schedule.minutes < TUNING_MINUTES
     if machine.tunes_cudnn and not is_set_short:
         reason = "cuDNN times its kernels first: the run is long enough to repay that"
         yield Choice("kernels", reason, {"train.cudnn_benchmark": True})
 
 
 def _describe_checks(schedule: Schedule) -> Iterator[Choice]:
-    """Score test cases with each frame alone, and as if from other scanners, as far as the budget goes."""
+    """Choose how many test cases get the single-frame ablation and the robustness check, within the budget."""
     too_slow = "that would take too much of the budget"
     if schedule.sees_other_frames and not (schedule.has_decoder and schedule.candidate.encoder_cost):
-        count = schedule.cases_alone
-        which = "the test cases" if count >= schedule.test_videos else f"{count} test cases"
-        reason = f"{which} are also scored with each frame alone, to show whether the model relies on other frames"
+        count = schedule.single_frame_cases
+        cases_phrase = "the test cases" if count >= schedule.test_videos else f"{count} test cases"
+        reason = (
+            f"{cases_phrase} are also scored with each frame alone, to show whether the model relies on other frames"
+        )
         reason = reason if count else f"no case is scored with each frame alone: {too_slow}"
         yield Choice("time", reason, {"evaluate.frames_alone": count})
     count = schedule.changed_cases

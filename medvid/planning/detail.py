@@ -1,4 +1,4 @@
-"""Measure, on training masks, how much detail a frame size loses and whether the structures stand still."""
+"""Statistics of the training masks and landmarks: the detail lost by downscaling, their size, and their motion."""
 
 import contextlib
 import itertools
@@ -20,28 +20,30 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 
 SCALES = (1 / 16, 1 / 8, 3 / 16, 1 / 4, 3 / 8, 1 / 2, 3 / 4, 1.0)
-"""The factors on the side of a frame at which masks are shrunk and enlarged again."""
+"""The scale factors at which masks are downscaled and upscaled again, to measure the loss of detail."""
 
-MOST_VIDEOS, FEWEST_VIDEOS, MOST_PIXELS = 16, 4, 2**23
-"""Two masks are measured in each of up to 16 videos. With large frames there are fewer, to stay near these pixels."""
+MAX_VIDEOS = 16
+MIN_VIDEOS = 4
+MAX_PIXELS = 2**23
+"""Two masks are measured in each of 4 to 16 videos. Large frames get fewer videos, to stay near this many pixels."""
 
-MOMENTS = (0.0, 0.23, 0.62, 1.0)
-"""Where in a video masks are compared. The gaps are uneven, so that a beating heart is not always met in one phase."""
+SAMPLE_POSITIONS = (0.0, 0.23, 0.62, 1.0)
+"""The relative times at which masks are compared. The gaps are uneven, so as not to hit one phase of a heartbeat."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Detail:
-    """What the training masks demand of a network.
+    """Statistics of the training masks that determine the resolution and the context that a network needs.
 
     Attributes:
-        ceilings: for each of `SCALES`, the Dice between masks that were shrunk and enlarged again and their originals.
-            It is the mean over the masks, for the class that suffers most.
-        thickness: the diameter of the largest disc that fits into a mask, as a share of the frame's side. It is the
+        ceilings: for each of `SCALES`, the Dice between masks that were downscaled and upscaled again and their
+            originals: an upper bound on the score at that scale. It is the mean over the masks, for the worst class.
+        thickness: the diameter of the largest disc that fits into a mask, as a fraction of the frame's side. It is the
             median over the masks, for the thickest class.
         stillness: the lowest Dice between the first mask of a video and later ones. It is the median over the videos,
             for the class that moves most; None if no video has two masks.
-        extent: the share of the frame's height or width, whichever is more, that all structures span together. It is
-            the median over the videos, for the mask in which they span most.
+        extent: the fraction of the frame's height or width, whichever is more, that all structures span together. It
+            is the median over the videos, for the mask in which they span most.
     """
 
     ceilings: Mapping[float, float]
@@ -60,20 +62,25 @@ def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | Non
 
     ``size`` is the usual height and width of their frames.
     """
-    ceilings, thickness, stillness = (defaultdict[int, list[Array]](list) for _ in range(3))
+    ceilings = defaultdict[int, list[Array]](list)
+    thickness = defaultdict[int, list[Array]](list)
+    stillness = defaultdict[int, list[Array]](list)
     extents = []
     for masks in _read_masks(cases, size):
-        if (structures := (masks > 0) & (masks != UNLABELLED)).any():
-            extents.append(max(_measure_extent(shape) for shape in structures if shape.any()))
+        foreground = (masks > 0) & (masks != UNLABELLED)
+        if foreground.any():
+            extents.append(max(_measure_extent(mask) for mask in foreground if mask.any()))
         for label in set(np.unique(masks).tolist()) - {0, UNLABELLED}:
-            first, *later = shapes = masks == label
-            present = [shape for shape in shapes if shape.any()]
-            first_and_last = present if len(present) <= 2 else [present[0], present[-1]]
-            for shape in first_and_last:
-                ceilings[label].append(np.array([_compute_dice(shape, _shrink_and_enlarge(shape, s)) for s in SCALES]))
-                thickness[label].append(np.array(_measure_thickness(shape)))
+            class_masks = masks == label
+            non_empty = [mask for mask in class_masks if mask.any()]
+            first_and_last = non_empty if len(non_empty) <= 2 else [non_empty[0], non_empty[-1]]
+            for mask in first_and_last:
+                dice_by_scale = [_compute_dice(mask, _shrink_and_enlarge(mask, scale)) for scale in SCALES]
+                ceilings[label].append(np.array(dice_by_scale))
+                thickness[label].append(np.array(_measure_thickness(mask)))
+            first, *later = class_masks
             if later:
-                stillness[label].append(np.min([_compute_dice(first, shape) for shape in later]))
+                stillness[label].append(np.min([_compute_dice(first, mask) for mask in later]))
     if not ceilings:
         return None
     worst = np.min([np.mean(values, axis=0) for values in ceilings.values()], axis=0)
@@ -86,57 +93,59 @@ def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | Non
 
 
 def _read_masks(cases: Sequence[Case], size: tuple[int, int]) -> Iterator[Array]:
-    """Yield the masks of some videos at the `MOMENTS`, [N,H,W]. A video with few masks gives fewer."""
+    """Yield the masks of some videos at the `SAMPLE_POSITIONS`, [N,H,W]. A video with few masks gives fewer."""
     labelled = [case for case in cases if case.mask_count]
-    count = min(MOST_VIDEOS, max(FEWEST_VIDEOS, MOST_PIXELS // (2 * math.prod(size))))
+    count = min(MAX_VIDEOS, max(MIN_VIDEOS, MAX_PIXELS // (2 * math.prod(size))))
     for case in labelled[:: max(1, math.ceil(len(labelled) / count))]:
         frames = sorted(case.labelled or range(case.frames))
-        chosen = sorted({frames[round(moment * (len(frames) - 1))] for moment in MOMENTS})
-        with contextlib.suppress(DataError):  # training names the damaged ones
-            yield np.stack([_fill_scribbles(mask) for mask in read_case_masks(case, chosen, frame_size(case))[0]])
+        sampled_frames = sorted({frames[round(position * (len(frames) - 1))] for position in SAMPLE_POSITIONS})
+        with contextlib.suppress(DataError):  # damaged files are reported during training
+            yield np.stack(
+                [_fill_scribbles(mask) for mask in read_case_masks(case, sampled_frames, frame_size(case))[0]]
+            )
 
 
 def _fill_scribbles(mask: Array) -> Array:
-    """Give each pixel the class of the nearest scribble, because a thin stroke stands for a wider structure."""
+    """Give each pixel the class of the nearest scribble, because a thin stroke represents a wider structure."""
     if not Content.is_scribbled(mask):
         return mask
     nearest = ndimage.distance_transform_edt(mask == UNLABELLED, return_distances=False, return_indices=True)
     return np.asarray(mask[tuple(nearest)])
 
 
-def _shrink_and_enlarge(shape: Bools, scale: float) -> Bools:
-    """Shrink a mask to the share of each pixel that it covers, and enlarge that bilinearly, as networks do logits."""
-    image = Image.fromarray(shape.astype(np.uint8) * 255)
+def _shrink_and_enlarge(mask: Bools, scale: float) -> Bools:
+    """Downscale a mask by area averaging, then upscale it bilinearly, as networks do with their logits."""
+    image = Image.fromarray(mask.astype(np.uint8) * 255)
     small = image.resize(
         (max(1, round(scale * image.width)), max(1, round(scale * image.height))), Image.Resampling.BOX
     )
     return np.asarray(small.resize(image.size, Image.Resampling.BILINEAR)) > 127
 
 
-def _measure_thickness(shape: Bools) -> float:
-    (around,) = ndimage.find_objects(shape.astype(np.uint8))
-    radius = ndimage.distance_transform_edt(np.pad(shape[around], 1)).max()
-    return float(2 * radius / math.sqrt(shape.size))
+def _measure_thickness(mask: Bools) -> float:
+    (bounding_box,) = ndimage.find_objects(mask.astype(np.uint8))
+    radius = ndimage.distance_transform_edt(np.pad(mask[bounding_box], 1)).max()
+    return float(2 * radius / math.sqrt(mask.size))
 
 
-def _measure_extent(shape: Bools) -> float:
-    (around,) = ndimage.find_objects(shape.astype(np.uint8))
-    return float(np.divide(shape[around].shape, shape.shape).max())
+def _measure_extent(mask: Bools) -> float:
+    (bounding_box,) = ndimage.find_objects(mask.astype(np.uint8))
+    return float(np.divide(mask[bounding_box].shape, mask.shape).max())
 
 
-def _compute_dice(one: Bools, other: Bools) -> float:
-    return 2 * np.count_nonzero(one & other) / max(1, int(np.count_nonzero(one) + np.count_nonzero(other)))
+def _compute_dice(first: Bools, second: Bools) -> float:
+    return 2 * np.count_nonzero(first & second) / max(1, int(np.count_nonzero(first) + np.count_nonzero(second)))
 
 
 def measure_point_gap(cases: Sequence[Case], output: OutputSpec) -> float:
     """Return `Survey.point_gap`. Points that coincide, as the ends of adjoining lines do, need not be told apart."""
-    gaps = (float(np.median(abs(each))) for each in _connect_points(cases, output))
+    gaps = (float(np.median(abs(vectors))) for vectors in _connect_points(cases, output))
     return min((gap for gap in gaps if gap > 1), default=math.inf)
 
 
 def measure_turning(cases: Sequence[Case], output: OutputSpec) -> float:
     """Return `Survey.turning_deg`, from the line between the two points that usually lie farthest apart."""
-    axis = max(_connect_points(cases, output), key=lambda each: float(np.median(abs(each))), default=np.ones(1))
+    axis = max(_connect_points(cases, output), key=lambda vectors: float(np.median(abs(vectors))), default=np.ones(1))
     angles = np.angle(axis * axis.mean().conjugate(), deg=True)
     return float(np.ptp(np.quantile(angles, (0.05, 0.95))))
 
@@ -145,7 +154,7 @@ def _connect_points(cases: Sequence[Case], output: OutputSpec) -> Iterator[Array
     """Yield for each pair of points the vectors between them, as complex numbers, in some frames that have both."""
     videos = [list(case.points.get(output.name, {}).values()) for case in cases]
     frames = [points for video in videos for points in video[:: 1 + len(video) // 16]]
-    for one, other in itertools.combinations(zip(*frames, strict=True), 2):
-        vectors = np.subtract(one, other) @ np.array([1, 1j])
-        if len(known := vectors[~np.isnan(vectors)]):
-            yield known
+    for first, second in itertools.combinations(zip(*frames, strict=True), 2):
+        vectors = np.subtract(first, second) @ np.array([1, 1j])
+        if len(known_vectors := vectors[~np.isnan(vectors)]):
+            yield known_vectors

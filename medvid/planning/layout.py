@@ -1,4 +1,4 @@
-"""How a candidate's clips are cut from the videos. Nothing here depends on what they cost."""
+"""How a candidate's clips are cut from the videos: the base of the cost model. Nothing here depends on costs."""
 
 import math
 import statistics
@@ -6,30 +6,30 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from medvid.planning.machine import Machine
-from medvid.planning.rules import clip_shape
+from medvid.planning.rules import choose_clip_shape
 from medvid.planning.survey import Survey
 from medvid.system.cache_folder import BLOCK
 from medvid_core.specs import Candidate, Settings
 
 ALL_WINDOWS = 1000
-"""So many windows cover any usual video, also one that is longer than those of training."""
+"""This many windows cover any usual video, even one that is longer than the training videos."""
 
-MOST_PER_CASE = 16
+MAX_CLIPS_PER_CASE = 16
 """The most clips that an epoch takes from one video."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Layout:
-    """A candidate at one frame size, with its clips and windows.
+class ClipLayout:
+    """A candidate at one frame size, with its clips and windows. A window is a clip on which a video is scored.
 
     Attributes:
-        data: the survey.
-        machine: device and time budget.
-        candidate: the network.
-        fixed: settings that are not the plan's to choose.
-        val: share of the videos that validates.
-        size: height and width of the network's frames.
-        most_windows: the most windows of a training video that are read. Other videos are scored on all of theirs.
+        data: the statistics of the data set.
+        machine: the device and the time budget.
+        candidate: the network and its recipe.
+        fixed: the settings that the plan must not change.
+        val: the fraction of the videos that is used for validation.
+        size: height and width of the network's input frames.
+        most_windows: the maximum number of windows read per training video. Other videos are scored on all of theirs.
         patch: height and width of the patches that training sees; empty for whole frames.
     """
 
@@ -42,14 +42,14 @@ class Layout:
     most_windows: int = ALL_WINDOWS
     patch: tuple[int, ...] = ()
 
-    def _given(self, key: str, otherwise: int) -> int:
-        """Return a fixed count, or the plan's own; one that is no count is refused later, with its origin."""
+    def _get_fixed_count(self, key: str, default: int) -> int:
+        """Return the fixed value of a count, or else the default. An invalid value is reported elsewhere."""
         value = self.fixed.get(key)
-        return value if isinstance(value, int) and value > 0 else otherwise
+        return value if isinstance(value, int) and value > 0 else default
 
     @property
     def frozen(self) -> bool:
-        """Whether training reads nothing but cached features."""
+        """Whether the encoder is frozen, so that training reads only cached features."""
         return self.candidate.encoder_cost > 0
 
     @property
@@ -64,12 +64,12 @@ class Layout:
 
     @property
     def has_teacher(self) -> bool:
-        """Whether a teacher draws masks for unlabelled videos."""
+        """Whether a teacher network makes pseudo-labels for unlabelled videos."""
         return self.fixed.get("train.unlabelled") is True and self.data.unlabelled_videos > 0
 
     @property
     def has_temporal_stage(self) -> bool:
-        """Whether a temporal stage is trained after the network."""
+        """Whether a temporal refinement stage is trained after the network."""
         return bool(self.fixed.get("model.temporal_stage"))
 
     @property
@@ -79,34 +79,36 @@ class Layout:
 
     @property
     def sees_other_frames(self) -> bool:
-        """Whether the answer for a frame can depend on other frames."""
+        """Whether the prediction for a frame can depend on other frames."""
         return self.frames > 1 or self.has_temporal_stage
 
     @property
     def reads_only_its_clips(self) -> bool:
-        """Whether a training video is encoded only where its clips lie, and these can be fewer."""
+        """Whether a training video is encoded only where its clips lie, so that fewer clips save time."""
         reads_whole = self.data.level == "clip" or self.has_decoder
         return self.frozen and not reads_whole
 
-    def count_cases(self, part: str) -> int:
+    def count_cases(self, split: str) -> int:
         """Return the number of videos in ``train``, ``val`` or ``test``."""
-        return round(self.data.videos * self._shares[part])
+        return round(self.data.videos * self._split_fractions[split])
 
     @property
-    def _shares(self) -> dict[str, float]:
+    def _split_fractions(self) -> dict[str, float]:
         return {"train": 1 - self.data.test - self.val, "val": self.val, "test": self.data.test}
 
     @cached_property
-    def read_shares(self) -> dict[str, float]:
-        """For each part, the share of all videos that the run reads of it."""
+    def read_fractions(self) -> dict[str, float]:
+        """For each split, the number of its videos that the run reads, as a fraction of all videos."""
         videos = self.data.videos
-        limits = {part: self._given(f"train.max_{part}_cases", videos) / videos for part in ("train", "val")}
-        return {part: min(share, limits.get(part, 1.0)) for part, share in self._shares.items()}
+        limits = {
+            split: self._get_fixed_count(f"train.max_{split}_cases", videos) / videos for split in ("train", "val")
+        }
+        return {split: min(fraction, limits.get(split, 1.0)) for split, fraction in self._split_fractions.items()}
 
     @property
     def test_videos(self) -> int:
-        """The videos that are tested."""
-        return math.ceil(round(self.read_shares["test"] * self.data.videos, 6))
+        """The number of test videos."""
+        return math.ceil(round(self.read_fractions["test"] * self.data.videos, 6))
 
     @property
     def training_pixels(self) -> int:
@@ -115,7 +117,7 @@ class Layout:
 
     @property
     def scoring_megapixels(self) -> float:
-        """The millions of pixels that the trained layers read of a window."""
+        """The megapixels of a window that the trained layers process."""
         return self.frames * (math.prod(self.size) / 1e6)
 
     @property
@@ -123,27 +125,27 @@ class Layout:
         """The frames that two windows share; None leaves ``clip.overlap`` as it is."""
         return None
 
-    def shape_clip(self, most_frames: int) -> tuple[int, int, str]:
-        """Return length and stride of a clip of at most so many frames, and the reason."""
-        return clip_shape(self.data, replace(self.candidate, frames=most_frames))
+    def shape_clip(self, max_frames: int) -> tuple[int, int, str]:
+        """Return the length and stride of a clip of at most ``max_frames`` frames, and the reason for them."""
+        return choose_clip_shape(self.data, replace(self.candidate, frames=max_frames))
 
     @property
     def training_videos(self) -> int:
-        """The videos that are trained on."""
-        return max(1, round(self.data.videos * self.read_shares["train"])) + self.data.unlabelled
+        """The number of videos that are trained on."""
+        return max(1, round(self.data.videos * self.read_fractions["train"])) + self.data.unlabelled
 
     @cached_property
     def frames(self) -> int:
         """Length of a clip."""
-        return self._given("clip.frames", self.shape_clip(self.candidate.frames)[0])
+        return self._get_fixed_count("clip.frames", self.shape_clip(self.candidate.frames)[0])
 
     @cached_property
     def stride(self) -> int:
         """Stride of a clip."""
-        return self._given("clip.stride", self.shape_clip(self.frames)[1])
+        return self._get_fixed_count("clip.stride", self.shape_clip(self.frames)[1])
 
     @property
-    def ceiling(self) -> float:
+    def dice_ceiling(self) -> float:
         """The Dice that the masks keep at the resolution of the network's output; 1 if that was not measured."""
         if self.data.detail is None or self.data.prepared:
             return 1.0
@@ -158,51 +160,58 @@ class Layout:
 
     @property
     def windows(self) -> int:
-        """Windows that a video of the mean length is scored on."""
+        """The number of windows on which a video of the mean length is scored."""
         return self._count_windows(self.data.mean_length)
 
     @property
     def training_windows(self) -> int:
-        """Windows that are read of a training video of the mean length."""
+        """The number of windows that are read of a training video of the mean length."""
         return self._count_windows(self.data.mean_length, "train")
 
     @cached_property
     def _mean_windows(self) -> dict[str, float]:
-        """For each part, the mean number of windows that are read of a video."""
+        """For each split, the mean number of windows that are read per video."""
         lengths = self.data.lengths or (self.data.mean_length,)
-        return {part: statistics.fmean(self._count_windows(each, part) for each in lengths) for part in self._shares}
+        return {
+            split: statistics.fmean(self._count_windows(length, split) for length in lengths)
+            for split in self._split_fractions
+        }
 
-    def _count_windows(self, length: float, part: str = "test") -> int:
+    def _count_windows(self, length: float, split: str = "test") -> int:
         if self.data.level != "clip" and self.fixed.get("clip.blend") == "centre":
             return math.ceil(length)
         if self.data.level != "clip" or self.fixed.get("clip.windows") == 0:
             return math.ceil(length / self.frames)
         covering = math.ceil(length / (self.frames * self.stride))
-        most = self._given("train.max_windows", self.most_windows) if part == "train" else covering
-        return min(covering, most, self._given("clip.windows", ALL_WINDOWS))
+        max_count = self._get_fixed_count("train.max_windows", self.most_windows) if split == "train" else covering
+        return min(covering, max_count, self._get_fixed_count("clip.windows", ALL_WINDOWS))
 
     @property
     def per_case(self) -> int:
-        """Clips of a video in an epoch."""
+        """The number of clips that an epoch takes from each video."""
         if self.has_fixed_clips:
             return min(self.training_windows, math.ceil(self.data.labelled))
         labelled = (self.data.labelled - self.data.still_share) / (1 - self.data.still_share)  # of the videos alone
-        pieces = labelled / self.frames * math.prod(self.size) / math.prod(self.patch or self.size)
-        usual = self.training_windows if self.data.level == "clip" else math.ceil(pieces)
-        return self._given("clip.per_case", min(MOST_PER_CASE, usual))
+        clips_to_cover = labelled / self.frames * math.prod(self.size) / math.prod(self.patch or self.size)
+        default_count = self.training_windows if self.data.level == "clip" else math.ceil(clips_to_cover)
+        return self._get_fixed_count("clip.per_case", min(MAX_CLIPS_PER_CASE, default_count))
 
-    def count_encoded_clips(self, most: int = 0) -> float:
-        """Return the mean number of a training video's clips that are encoded, if at most so many are trained on."""
+    def count_encoded_clips(self, max_clips: int = 0) -> float:
+        """Return the mean number of clips encoded per training video, if at most ``max_clips`` (0: all) are used."""
         clips = self._count_fixed_clips() if self.frozen else self._mean_windows["train"]
-        if not (most and self.reads_only_its_clips):
+        if not (max_clips and self.reads_only_its_clips):
             return clips
-        return min(clips, most * (math.ceil(BLOCK / self.frames) if self.frames > 1 else 1))  # whole blocks are cached
+        return min(
+            clips, max_clips * (math.ceil(BLOCK / self.frames) if self.frames > 1 else 1)
+        )  # whole blocks are cached
 
     def _count_random_clips(self) -> float:
-        """Return the mean number of clips of a case. Beside videos, a still gives a single one."""
-        share = self.data.still_share
-        per_still = self.per_case if self.fixed.get("clip.per_still") == 0 else self._given("clip.per_still", 1)
-        return share * per_still + (1 - share) * self.per_case
+        """Return the mean number of random clips per case. In data that also have videos, a still gives only one."""
+        still_fraction = self.data.still_share
+        per_still = (
+            self.per_case if self.fixed.get("clip.per_still") == 0 else self._get_fixed_count("clip.per_still", 1)
+        )
+        return still_fraction * per_still + (1 - still_fraction) * self.per_case
 
     def _count_fixed_clips(self) -> float:
         """Return the mean number of labelled windows of a video. Each video has as many as its own length needs."""

@@ -1,4 +1,4 @@
-"""What a plan knows of the machine, and how its timings correct the declared costs."""
+"""The hardware as the planner sees it, and the benchmark timings that correct the candidates' declared costs."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -12,39 +12,39 @@ from medvid.system.bfloat16 import has_bfloat16
 from medvid.system.cards import is_experimental_enabled
 from medvid.system.workers import Share
 
-_LEAST_GAIN = 1.2
-"""A smaller gain from another precision may be the noise of a short timing."""
+_MIN_SPEEDUP = 1.2
+"""A smaller speed-up from another precision may be the noise of a short benchmark."""
 
 GPU_CORES = {"cuda": 100.0, "mps": 12.0}
-"""The CPU cores that a GPU is taken to be worth until it has been measured."""
+"""The assumed speed of a GPU, in CPU cores, until it has been benchmarked."""
 
-SCALING = 0.7
+CORE_SCALING_EXPONENT = 0.7
 """n cores train n ** SCALING times as fast as one."""
 
-MINUTES = {"cpu": 15.0, "mps": 30.0, "cuda": 120.0}
+DEFAULT_MINUTES = {"cpu": 15.0, "mps": 30.0, "cuda": 120.0}
 """The time budget if ``train.minutes`` gives none."""
 
-SHARED_GB = 8.0
-"""The most memory that a plan counts on for each process, unless a GPU has its own: other programs need the rest."""
+MAX_SHARED_MEMORY_GB = 8.0
+"""The memory that a plan uses per process at most, unless a GPU has its own. Other programs need the rest."""
 
 _FP16_CAPABILITY = 7
 """From this compute capability on, a CUDA GPU has instructions for fp16."""
 
 TUNING_MINUTES = 20.0
-"""With so large a budget, cuDNN's tuner repays its search, which each new shape of the rehearsals needs too."""
+"""From this budget on, cuDNN's autotuner repays its search, which is repeated for each shape that is benchmarked."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Timing:
-    """The costs of one network on one kind of micro-batch, by the names that `measuring.Timer` lists.
+    """The benchmark result of one network on one micro-batch shape. The costs are named as in `benchmarking.Timer`.
 
     Attributes:
         network: the summary of its candidate.
-        batch: the size of the micro-batch, in words.
-        declared: the first guesses.
-        measured: what a rehearsal has found, rounded.
-        clips: in the micro-batch.
-        precision: the `Machine.precision` that was rehearsed.
+        batch: the shape of the micro-batch, as text.
+        declared: the costs as estimated before the benchmark.
+        measured: the costs that the benchmark has found, rounded.
+        clips: the number of clips in the micro-batch.
+        precision: the `Machine.precision` that was benchmarked.
     """
 
     network: str
@@ -55,38 +55,45 @@ class Timing:
     precision: str = "no"
 
 
-def find_nearest(timings: Sequence[Timing], network: str, name: str, declared: float) -> Timing | None:
-    """Return the most similar measurement of a cost: of the same network if possible, and of a similar first guess."""
-    known = [timing for timing in reversed(timings) if name in timing.measured and timing.declared[name]]
-    if not known or not declared:
+def find_nearest_timing(timings: Sequence[Timing], network: str, name: str, declared: float) -> Timing | None:
+    """Return the most similar timing of a cost: of the same network if possible, and with a similar declared value."""
+    measured = [timing for timing in reversed(timings) if name in timing.measured and timing.declared[name]]
+    if not measured or not declared:
         return None
-    return min(known, key=lambda timing: (timing.network != network, abs(math.log(timing.declared[name] / declared))))
+    return min(
+        measured, key=lambda timing: (timing.network != network, abs(math.log(timing.declared[name] / declared)))
+    )
 
 
 def correct_cost(timings: Sequence[Timing], network: str, name: str, declared: float) -> float:
-    """Scale a first guess by the most similar measurement."""
-    nearest = find_nearest(timings, network, name, declared)
+    """Scale a declared cost by the ratio of measured to declared cost in the most similar timing."""
+    nearest = find_nearest_timing(timings, network, name, declared)
     return declared * nearest.measured[name] / nearest.declared[name] if nearest else declared
 
 
 def _is_fp16_slower(timings: Sequence[Timing]) -> bool:
     """Whether the same step was clearly faster in float32. At a similar speed, fp16 is better: it saves memory."""
-    seconds = {(one.network, one.batch, one.precision): one.measured.get("training_s", math.inf) for one in timings}
+    seconds = {
+        (timing.network, timing.batch, timing.precision): timing.measured.get("training_s", math.inf)
+        for timing in timings
+    }
     return any(
-        _LEAST_GAIN * seconds.get((network, batch, "no"), math.inf) < half_s
+        _MIN_SPEEDUP * seconds.get((network, batch, "no"), math.inf) < half_s
         for (network, batch, precision), half_s in seconds.items()
         if precision == "fp16"
     )
 
 
-def find_bf16_gain(timings: Sequence[Timing], network: str, work: str, declared: float) -> float:
-    """Return how many times as fast bfloat16 is at ``training`` or ``encoding``; 1 unless this network has gained."""
-    known = [each for each in reversed(timings) if each.network == network and f"{work}_bf16_s" in each.measured]
-    if not known:
+def find_bf16_speedup(timings: Sequence[Timing], network: str, work: str, declared: float) -> float:
+    """Return the speed-up of bfloat16 at ``training`` or ``encoding``; 1 unless one was measured for this network."""
+    measured = [
+        timing for timing in reversed(timings) if timing.network == network and f"{work}_bf16_s" in timing.measured
+    ]
+    if not measured:
         return 1.0
-    nearest = min(known, key=lambda each: abs(each.declared[f"{work}_s"] - declared))
-    gain = nearest.measured[f"{work}_s"] / nearest.measured[f"{work}_bf16_s"]
-    return gain if gain >= _LEAST_GAIN else 1.0
+    nearest = min(measured, key=lambda timing: abs(timing.declared[f"{work}_s"] - declared))
+    speedup = nearest.measured[f"{work}_s"] / nearest.measured[f"{work}_bf16_s"]
+    return speedup if speedup >= _MIN_SPEEDUP else 1.0
 
 
 def round_coarsely(value: float) -> float:
@@ -96,25 +103,25 @@ def round_coarsely(value: float) -> float:
 
 @dataclass(frozen=True, kw_only=True)
 class Machine:
-    """What there is to compute with.
+    """The available hardware, the time budget, and the benchmark results so far.
 
     Attributes:
         device: ``cpu``, ``cuda`` or ``mps``.
-        processes: that share each batch.
+        processes: the number of processes that share each batch.
         cores: CPU threads of all processes together.
         minutes: the time budget.
         bf16: whether the devices of all processes compute in bfloat16 without emulating it.
-        is_experimental: whether it is a GPU on which the experimental paths are taken. Only then may a plan choose
-            what no trial can vouch for: larger networks, longer training, and the following two.
+        is_experimental: whether it is a GPU with the experimental paths enabled. Only then may a plan choose what a
+            benchmark cannot verify: larger networks, longer training, ``fp16`` and ``tunes_cudnn``.
         fp16: whether the devices of all processes may compute in float16.
-        tunes_cudnn: whether the budget repays the search of cuDNN's tuner.
+        tunes_cudnn: whether the budget is long enough for cuDNN's autotuner to pay off.
         memory_gb: the memory of one process's device; the smallest, if they differ.
-        share: the least that any process may use of its host; None if only ``cores`` is known.
-        slowness: how many times as long a core takes as the one for which costs are declared.
-        timings: what rehearsals have measured; empty if the plan rests on declared costs alone.
-        planning_s: the seconds that surveying and measuring have taken.
-        problem: why a rehearsal has failed; empty if none has.
-        half_problem: why one has failed on a GPU in half precision, but not in float32.
+        share: the host resources of one process; the smallest, if they differ. None if only ``cores`` is known.
+        slowness: the time that a core takes, relative to the reference core for which costs are declared.
+        timings: the benchmark results; empty if the plan rests on declared costs alone.
+        planning_s: the seconds that the data set statistics and the benchmarks have taken.
+        problem: the error of a failed benchmark; empty if none has failed.
+        half_problem: the error of a GPU benchmark that failed in half precision, but not in float32.
     """
 
     device: str
@@ -144,7 +151,7 @@ class Machine:
 
     @cached_property
     def valid_timings(self) -> tuple[Timing, ...]:
-        """The timings in that precision."""
+        """The timings that were measured in the current `precision`."""
         return tuple(timing for timing in self.timings if timing.precision == self.precision)
 
     @property
@@ -154,8 +161,10 @@ class Machine:
 
     @property
     def speed(self) -> float:
-        """A first guess of how many times as fast as one CPU core it runs a network."""
-        return GPU_CORES[self.device] * self.processes if self.device in GPU_CORES else self.cores**SCALING
+        """The estimated speed-up over one CPU core, before any benchmark."""
+        return (
+            GPU_CORES[self.device] * self.processes if self.device in GPU_CORES else self.cores**CORE_SCALING_EXPONENT
+        )
 
     def count_loaders(self, batch_pixels: int = 0, workers: int | None = None) -> int:
         """Return how many clips are loaded at once, given the pixels of a micro-batch and ``train.workers``."""
@@ -167,23 +176,24 @@ class Machine:
         return self.processes * max(1, min(workers, int(share.cores)))
 
     @staticmethod
-    def of(accelerator: Accelerator, minutes: float | None) -> Machine:
+    def detect(accelerator: Accelerator, minutes: float | None) -> Machine:
         """Describe the devices of this command. Processes wait for one another, so the weakest decides."""
-        device = accelerator.device.type if accelerator.device.type in MINUTES else "cuda"
+        device = accelerator.device.type if accelerator.device.type in DEFAULT_MINUTES else "cuda"
         share = Share.here()
         host_memory = share.memory + share.used_memory
         bf16 = has_bfloat16(accelerator.device)
-        memory_gb = min(SHARED_GB, host_memory / 1e9)
+        memory_gb = min(MAX_SHARED_MEMORY_GB, host_memory / 1e9)
         is_experimental = device != "cpu" and is_experimental_enabled()
         fp16 = False
         if accelerator.device.type == "cuda":
-            card = torch.cuda.get_device_properties(accelerator.device)
-            memory_gb, fp16 = card.total_memory / 1e9, card.major >= _FP16_CAPABILITY
-        of_device = (bf16, is_experimental, fp16, memory_gb)
-        own = (torch.get_num_threads(), *of_device, share.cores, host_memory, share.shared_memory)
-        everyone = [own] if accelerator.num_processes == 1 else accelerator.gather_objects(own)
-        threads, bf16, is_experimental, fp16, memory_gb, *of_host = map(min, zip(*everyone, strict=True))
-        minutes = minutes or MINUTES[device]
+            properties = torch.cuda.get_device_properties(accelerator.device)
+            memory_gb = properties.total_memory / 1e9
+            fp16 = properties.major >= _FP16_CAPABILITY
+        device_limits = (bf16, is_experimental, fp16, memory_gb)
+        local_limits = (torch.get_num_threads(), *device_limits, share.cores, host_memory, share.shared_memory)
+        all_limits = [local_limits] if accelerator.num_processes == 1 else accelerator.gather_objects(local_limits)
+        threads, bf16, is_experimental, fp16, memory_gb, *host_limits = map(min, zip(*all_limits, strict=True))
+        minutes = minutes or DEFAULT_MINUTES[device]
         return Machine(
             device=device,
             processes=accelerator.num_processes,
@@ -194,5 +204,5 @@ class Machine:
             fp16=is_experimental and fp16,
             tunes_cudnn=is_experimental and accelerator.device.type == "cuda" and minutes >= TUNING_MINUTES,
             memory_gb=memory_gb,
-            share=Share(*of_host),
+            share=Share(*host_limits),
         )

@@ -1,4 +1,4 @@
-"""Measure the machine for a plan: climb from the cheapest network to the one that is chosen, and keep the timings."""
+"""Benchmark the machine for a plan, from a cheap network up to the one that is chosen, and cache the timings."""
 
 import json
 import math
@@ -29,74 +29,86 @@ from medvid_core.io.json import read_json, write_json
 from medvid_core.plugins import registry
 from medvid_core.specs import ModelSpec, OutputSpec
 
-_SHARE, _LEAST_S = 1 / 20, 20.0
-"""Measuring may take this share of the budget, or so many seconds if that is more."""
+_BENCHMARK_FRACTION = 1 / 20
+_MIN_BENCHMARK_S = 20.0
+"""Benchmarking may take this fraction of the budget, or this many seconds if that is more."""
 
-_STEPS_SHARE = {"cpu": 1 / 40, "gpu": 1 / 200}
-"""The steps of one rehearsal take no more of the budget: a short run loses more by waiting than by a rough timing."""
+_STEPS_FRACTION = {"cpu": 1 / 40, "gpu": 1 / 200}
+"""The fraction of the budget for one benchmark's steps. A short run loses more by waiting than by a rough timing."""
 
-_MOST_STEPS_S = 3.0
-"""Nor do they take more seconds than these."""
+_MAX_STEPS_S = 3.0
+"""The absolute limit on the steps of one benchmark, in seconds."""
 
 _FIRST_CORE_MINUTES = {"cpu": 3.0, "gpu": 1000.0}
-"""The first rehearsal is of the plan for so many minutes of one core. Smaller steps say little about a GPU."""
+"""The first benchmark times the plan for this many minutes of one core. Smaller steps say little about a GPU."""
 
-_FIRST_STEPS_SHARE = {"cpu": 0.0, "gpu": 0.2}
-"""The share of the budget that pays for slow first steps. A GPU loads and chooses its kernels anew in each run."""
+_FIRST_STEPS_FRACTION = {"cpu": 0.0, "gpu": 0.2}
+"""The fraction of the budget that slow first steps may count for. A GPU loads and chooses its kernels in each run."""
 
 _PROBE_S = {"cpu": 0.5, "gpu": 0.15}
-"""The seconds of each probe. Beside a GPU, the host's speed decides less."""
+"""The duration of each load probe. With a GPU, the host's speed matters less."""
 
-_USUAL_PROBE_S = 0.0038
-"""What `probe_load` finds for the host on the core for which costs are declared."""
+_REFERENCE_PROBE_S = 0.0038
+"""The ``host_s`` that `probe_load` measures on the reference core, for which costs are declared."""
 
-_SAME_LOAD = 0.12
-"""Timings are used again if the probes differ from theirs by less than this share."""
+_LOAD_TOLERANCE = 0.12
+"""Cached timings are reused if the load probes differ from those stored with them by less than this fraction."""
 
 Timer = Callable[[Plan, Sequence[Case], float], Mapping[str, float]]
-"""Takes real steps of a plan on a few cases for so many seconds, and leaves no trace. All processes call it together.
+"""Runs real steps of a plan on a few cases for the given seconds, without side effects. All processes call it together.
 
-It returns the costs of one process: ``training_s``, ``loading_s`` and ``clip_gb`` for a clip (infinite if the memory
-runs out), ``reading_s`` and ``forward_s`` for a window, ``encoding_s`` and ``preparing_s`` for a frame, ``weights_gb``,
-and ``compiling_s`` for what only the first steps have taken. On a CPU with bfloat16, ``training_bf16_s`` and
-``encoding_bf16_s`` repeat two of them in that precision; a GPU has the latter alone. It adds ``overhead_s``, which a
-micro-batch takes however few its clips are, and which is part of ``training_s``. For masks, it adds ``scoring_s`` and
-``testing_s``: all that a frame takes in a validation, and in the test.
+It returns the costs of one process:
+
+- per clip: ``training_s``, ``loading_s`` and ``clip_gb`` (infinite if the memory runs out);
+- per window: ``reading_s`` and ``forward_s``;
+- per frame: ``encoding_s`` and ``preparing_s``; for masks also ``scoring_s`` and ``testing_s``, the total time of a
+  frame in a validation and in the test;
+- per micro-batch: ``overhead_s``, the time that does not depend on its size, which is included in ``training_s``;
+- once: ``weights_gb``, and ``compiling_s`` for the extra time of the first steps.
+
+On a CPU with bfloat16, ``training_bf16_s`` and ``encoding_bf16_s`` repeat two costs in that precision. A GPU has only
+the latter.
 """
 
-Choose = Callable[[Machine], tuple[Schedule, Plan]]
+PlanChooser = Callable[[Machine], tuple[Schedule, Plan]]
 """Returns what would be planned for a machine."""
 
 
 def measure_machine(
-    request: PlanRequest, machine: Machine, choose: Choose, time_step: Timer, accelerator: Accelerator
+    request: PlanRequest, machine: Machine, choose: PlanChooser, time_step: Timer, accelerator: Accelerator
 ) -> Machine:
     """Return the machine with its timings. All processes call this together, and the slowest decides."""
-    began = time.monotonic()
+    start_time = time.monotonic()
 
-    def agree(values: Mapping[str, float]) -> dict[str, float]:
-        everyone = accelerator.gather_objects(values)
-        return {name: max(each[name] for each in everyone if name in each) for name in set().union(*everyone)}
+    def reduce_max(values: Mapping[str, float]) -> dict[str, float]:
+        all_values = accelerator.gather_objects(values)
+        return {
+            name: max(process_values[name] for process_values in all_values if name in process_values)
+            for name in set().union(*all_values)
+        }
 
     layers = _describe_editable_networks(request, lambda: choose(machine)[0].data.outputs)
-    load, known = agree(probe_load(accelerator.device)), None
-    with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):  # such a file only saves time
-        stored = read_json(_find_file(request, machine, accelerator.device, layers))
-        if all(math.isclose(stored["load"][name], load[name], rel_tol=_SAME_LOAD) for name in load):
+    load = reduce_max(probe_load(accelerator.device))
+    cached = None
+    # A missing or damaged cache file is ignored, since it only saves time.
+    with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):
+        stored = read_json(_get_cache_path(request, machine, accelerator.device, layers))
+        if all(math.isclose(stored["load"][name], load[name], rel_tol=_LOAD_TOLERANCE) for name in load):
             is_same_plan = machine.device == "cpu" or stored["minutes"] == machine.minutes
             planning_s = float(stored["planning_s"]) if is_same_plan else machine.planning_s
-            known = stored["load"], planning_s, tuple(map(_read_timing, stored["timings"]))
-    load, planning_s, timings = accelerator.gather_objects(known or (load, machine.planning_s, machine.timings))[0]
-    slowness = round_coarsely(load["host_s"] / _USUAL_PROBE_S)
-    recalled = replace(machine, slowness=slowness, planning_s=planning_s, timings=timings)
-    measured = climb(time_step, recalled, choose, lambda: time.monotonic() - began, agree)
-    has_run_out = any("training_s" not in each.measured for each in measured.timings)  # another job may fill the GPU
-    if measured.timings != timings and not has_run_out and accelerator.is_main_process:
+            cached = stored["load"], planning_s, tuple(map(_read_timing, stored["timings"]))
+    load, planning_s, timings = accelerator.gather_objects(cached or (load, machine.planning_s, machine.timings))[0]
+    slowness = round_coarsely(load["host_s"] / _REFERENCE_PROBE_S)
+    with_cached_timings = replace(machine, slowness=slowness, planning_s=planning_s, timings=timings)
+    measured = climb(time_step, with_cached_timings, choose, lambda: time.monotonic() - start_time, reduce_max)
+    # Such timings are not cached: another job may have filled the GPU.
+    ran_out_of_memory = any("training_s" not in timing.measured for timing in measured.timings)
+    if measured.timings != timings and not ran_out_of_memory and accelerator.is_main_process:
         with suppress(MedvidError, OSError):
-            path = _find_file(request, machine, accelerator.device, layers)
+            path = _get_cache_path(request, machine, accelerator.device, layers)
             path.parent.mkdir(parents=True, exist_ok=True)
-            kept = {name: asdict(measured)[name] for name in ("minutes", "planning_s", "timings")}
-            write_json(path, {"load": load, **kept})
+            record = {name: asdict(measured)[name] for name in ("minutes", "planning_s", "timings")}
+            write_json(path, {"load": load, **record})
     return measured
 
 
@@ -111,51 +123,53 @@ def _read_timing(stored: Mapping[str, Any]) -> Timing:
 def climb(
     time_step: Timer,
     machine: Machine,
-    choose: Choose,
+    choose: PlanChooser,
     read_clock: Callable[[], float],
-    agree: Callable[[Mapping[str, float]], Mapping[str, float]] = dict,
+    reduce_max: Callable[[Mapping[str, float]], Mapping[str, float]] = dict,
 ) -> Machine:
-    """Rehearse what the timings so far would choose, until that has been rehearsed or the time is over.
+    """Benchmark the plan that the timings so far lead to, and repeat until it is already timed or time runs out.
 
     Args:
-        time_step: rehearses a plan.
-        machine: with the timings that are known.
-        choose: makes the plans.
-        read_clock: returns the seconds that measuring has taken so far.
-        agree: combines the costs that the processes have measured.
+        time_step: benchmarks a plan.
+        machine: the machine, with any timings that are already known.
+        choose: makes the plan for a machine.
+        read_clock: returns the seconds that benchmarking has taken so far.
+        reduce_max: combines the values of all processes.
     """
     budget_s = 60 * machine.minutes
-    allowed_s = max(_LEAST_S, _SHARE * budget_s)
+    allowed_s = max(_MIN_BENCHMARK_S, _BENCHMARK_FRACTION * budget_s)
     before_s = 0.0 if machine.timings and machine.device == "cpu" else machine.planning_s
-    most_s = min(_MOST_STEPS_S, _STEPS_SHARE[machine.kind] * budget_s)
+    max_steps_s = min(_MAX_STEPS_S, _STEPS_FRACTION[machine.kind] * budget_s)
     compiling_s = 0.0  # only the first run on a machine compiles, so a plan pays for little of that
     while True:
-        rung = _find_next_rung(machine, choose)
+        benchmark = _find_next_benchmark(machine, choose)
         # All processes stop together, even if their hosts or their data lead them to different plans.
-        end_s = read_clock() - compiling_s + rung[0].rehearsal_s if rung else math.inf
-        spare_s = allowed_s - agree({"end_s": end_s})["end_s"]
-        if rung is None or spare_s < 0:
+        end_s = read_clock() - compiling_s + benchmark[0].rehearsal_s if benchmark else math.inf
+        spare_s = allowed_s - reduce_max({"end_s": end_s})["end_s"]
+        if benchmark is None or spare_s < 0:
             return machine
-        schedule, plan = rung
-        is_chosen = _identify(schedule) == _identify(choose(machine)[0])
-        seconds = min(spare_s / 2, allowed_s / (5 if is_chosen else 14), most_s)
+        schedule, plan = benchmark
+        is_chosen = _get_benchmark_key(schedule) == _get_benchmark_key(choose(machine)[0])
+        seconds = min(spare_s / 2, allowed_s / (5 if is_chosen else 14), max_steps_s)
         try:
             costs = time_step(plan, schedule.data.typical, seconds)
             problem = "another process failed"
-        except Exception as error:  # the run will meet it too, and can explain it better
-            costs, problem = {"failed": 1.0}, str(error).partition("\n")[0].rstrip(".") or type(error).__name__
-        if "failed" in (costs := dict(agree(costs))):
+        except Exception as error:  # the run will raise it too, and can explain it better
+            costs = {"failed": 1.0}
+            problem = str(error).partition("\n")[0].rstrip(".") or type(error).__name__
+        costs = dict(reduce_max(costs))
+        if "failed" in costs:
             if schedule.machine.precision == "no" or "train.precision" in schedule.fixed:
-                is_cured = machine.half_problem and machine.valid_timings
-                return replace(machine, problem=problem, half_problem=machine.half_problem if is_cured else "")
+                works_in_float32 = machine.half_problem and machine.valid_timings
+                return replace(machine, problem=problem, half_problem=machine.half_problem if works_in_float32 else "")
             machine = replace(machine, half_problem=problem)
-            allowed_s += agree({"spent_s": read_clock()})["spent_s"]  # float32 gets its trials in any case
+            allowed_s += reduce_max({"spent_s": read_clock()})["spent_s"]  # float32 gets the full time again
             continue
         compiling_s += costs.pop("compiling_s", 0.0)
         if math.isinf(costs["clip_gb"]):
             costs["clip_gb"] = machine.memory_gb / schedule.clips_at_once
-            costs.pop("training_s", None)  # even if the lack has passed, so that these timings are not stored
-        network, batch = _identify(schedule)
+            costs.pop("training_s", None)  # marks the timing as out of memory, so that it is not cached
+        network, batch = _get_benchmark_key(schedule)
         measured = {name: round_coarsely(cost) for name, cost in sorted(costs.items())}
         timing = Timing(
             network=network,
@@ -165,23 +179,25 @@ def climb(
             clips=schedule.clips_at_once,
             precision=schedule.machine.precision,
         )
-        spent_s = min(allowed_s, agree({"spent_s": read_clock()})["spent_s"] - compiling_s)
-        planning_s = round_coarsely(before_s + spent_s + min(compiling_s, _FIRST_STEPS_SHARE[machine.kind] * budget_s))
+        spent_s = min(allowed_s, reduce_max({"spent_s": read_clock()})["spent_s"] - compiling_s)
+        planning_s = round_coarsely(
+            before_s + spent_s + min(compiling_s, _FIRST_STEPS_FRACTION[machine.kind] * budget_s)
+        )
         machine = replace(machine, timings=(*machine.timings, timing), planning_s=planning_s)
 
 
-def _find_next_rung(machine: Machine, choose: Choose) -> tuple[Schedule, Plan] | None:
-    """Return the next plan to rehearse; None if all that could change the choice has been timed."""
+def _find_next_benchmark(machine: Machine, choose: PlanChooser) -> tuple[Schedule, Plan] | None:
+    """Return the next plan to benchmark; None if everything that could change the choice has been timed."""
     # Other declared costs show that the videos or the user's network have changed since a timing was stored.
     timed = [(timing.network, timing.batch, timing.declared, timing.precision) for timing in machine.timings]
-    for schedule, plan in _list_rungs(machine, choose):
-        is_new = (*_identify(schedule), schedule.declared_costs, schedule.machine.precision) not in timed
+    for schedule, plan in _list_benchmarks(machine, choose):
+        is_new = (*_get_benchmark_key(schedule), schedule.declared_costs, schedule.machine.precision) not in timed
         if is_new and schedule.fits_memory:
             return schedule, plan
     return None
 
 
-def _list_rungs(machine: Machine, choose: Choose) -> Iterator[tuple[Schedule, Plan]]:
+def _list_benchmarks(machine: Machine, choose: PlanChooser) -> Iterator[tuple[Schedule, Plan]]:
     """Yield the plans that need a timing. The first is a modest one, in case the machine is slow.
 
     Small steps leave much of a device idle, and so make larger ones look too slow. Unless that overhead is known, the
@@ -194,8 +210,9 @@ def _list_rungs(machine: Machine, choose: Choose) -> Iterator[tuple[Schedule, Pl
     schedule, plan = choose(machine)
     yield schedule, plan
     if not schedule.overhead_s:
-        ahead = 4 if machine.device != "cpu" else 2 if machine.bf16 else 1.5
-        yield choose(replace(machine, minutes=ahead * machine.minutes))
+        cpu_factor = 2 if machine.bf16 else 1.5
+        budget_factor = cpu_factor if machine.device == "cpu" else 4
+        yield choose(replace(machine, minutes=budget_factor * machine.minutes))
     is_compared = any(timing.precision == "no" for timing in machine.timings)
     if machine.precision == "fp16" and not is_compared and "train.precision" not in schedule.fixed:
         choices = tuple(choice for choice in plan.choices if choice.topic != "precision")
@@ -206,14 +223,16 @@ def _list_rungs(machine: Machine, choose: Choose) -> Iterator[tuple[Schedule, Pl
         )
 
 
-def _identify(schedule: Schedule) -> tuple[str, str]:
+def _get_benchmark_key(schedule: Schedule) -> tuple[str, str]:
     sides = (schedule.clips_at_once, schedule.frames, *(schedule.patch or schedule.size))
     return schedule.candidate.summary, " x ".join(map(str, sides))
 
 
 def probe_load(device: torch.device) -> dict[str, float]:
     """Time two fixed pieces of work, one on a core and one on the device. They take longer on a busy machine."""
-    numbers, matrix = list(range(6000)), torch.ones((384, 384) if device.type == "cpu" else (2048, 2048), device=device)
+    numbers = list(range(6000))
+    matrix = torch.ones((384, 384) if device.type == "cpu" else (2048, 2048), device=device)
+    duration_s = _PROBE_S["cpu" if device.type == "cpu" else "gpu"]
     probes: dict[str, Callable[[], object]] = {
         "host_s": lambda: zlib.compress(json.dumps([number * number % 9973 for number in numbers]).encode()),
         "device_s": lambda: (matrix @ matrix).sum().item(),
@@ -221,10 +240,9 @@ def probe_load(device: torch.device) -> dict[str, float]:
     load = {}
     for name, work in probes.items():
         work()
-        began, repeats = time.perf_counter(), 0
-        while (spent := time.perf_counter() - began) < _PROBE_S[
-            "cpu" if device.type == "cpu" else "gpu"
-        ] or not repeats:
+        start_time = time.perf_counter()
+        repeats = 0
+        while (spent := time.perf_counter() - start_time) < duration_s or not repeats:
             work()
             repeats += 1
         load[name] = spent / repeats
@@ -232,17 +250,18 @@ def probe_load(device: torch.device) -> dict[str, float]:
 
 
 def _describe_editable_networks(request: PlanRequest, get_outputs: Callable[[], tuple[OutputSpec, ...]]) -> list[str]:
-    """Return the layers of the networks that an edit can make slower, while they keep their names."""
+    """Describe the layers of networks whose source is editable, so that an edit invalidates their cached timings."""
     names = (request.draft.config.model.name, *(relative.model for relative in request.relatives))
     editable = [registry().get(ModelSpec, name) for name in names if is_editable("model", name)]
     return [describe_layers(model, request.draft, get_outputs()) for model in editable]
 
 
-def _find_file(request: PlanRequest, machine: Machine, device: torch.device, layers: Sequence[str] = ()) -> Path:
-    """Return the file for the timings of this machine, model, data and settings."""
-    draft, card = request.draft, torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+def _get_cache_path(request: PlanRequest, machine: Machine, device: torch.device, layers: Sequence[str] = ()) -> Path:
+    """Return the cache file for the timings of this machine, model, data and settings."""
+    draft = request.draft
+    device_name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     settings = {key: value for key, value in draft.settings.items() if key not in ("seed", "train.minutes")}
-    hardware = platform.node(), card, machine.processes, machine.cores, machine.count_loaders(), machine.bf16
+    hardware = platform.node(), device_name, machine.processes, machine.cores, machine.count_loaders(), machine.bf16
     route = (machine.is_experimental,) if machine.device != "cpu" else ()  # replayed steps take other times
     models: list[object] = [(draft.model.name, draft.model.candidates)]
     for relative in request.relatives:

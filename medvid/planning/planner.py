@@ -1,7 +1,8 @@
-"""Make the plan: take the best candidate that data, time and downloads allow, and write down every choice.
+"""The planner's entry points: choose the best candidate that the data, the time and the downloads allow.
 
-`assess` surveys the data and times the machine. `make_plan` then chooses from what it has found. Neither downloads
-anything: the caller fetches the weights of a plan and, if that fails, asks again with `PlanRequest.lacking`.
+`assess` computes the data set statistics and benchmarks the machine. `make_plan` then chooses from these results.
+Neither downloads anything: the caller fetches the weights of a plan and, if that fails, calls again with the error in
+`PlanRequest.lacking`.
 """
 
 import dataclasses
@@ -18,9 +19,9 @@ from medvid.planning.choices import write_down
 from medvid.planning.machine import Machine
 from medvid.planning.measuring import Timer, measure_machine
 from medvid.planning.method import fit_method, require_method_files
-from medvid.planning.options import LENGTHS, Option, list_options, rank_options
+from medvid.planning.options import LENGTH_SETTINGS, PlanOption, list_options, rank_options
 from medvid.planning.request import PlanRequest
-from medvid.planning.sizes import LEAST_CEILING
+from medvid.planning.sizes import MIN_DICE_CEILING
 from medvid.planning.suitable import list_suitable
 from medvid.planning.survey import Survey, survey
 from medvid.settings.plan import Plan
@@ -31,32 +32,34 @@ from medvid_core.specs import Candidate
 
 
 def assess(request: PlanRequest, time_step: Timer) -> tuple[Sequence[Candidate], Survey, Machine]:
-    """Return the candidates that suit a request, the data, and the timed machine. All processes call this together.
+    """Return the suitable candidates, the data set statistics and the benchmarked machine.
+
+    All processes call this together.
 
     Raises:
         ConfigError: the model has no candidate for these tasks.
         CheckpointError: a published method lacks a download.
     """
-    began = time.monotonic()
+    start_time = time.monotonic()
     train = request.draft.config.train
     accelerator = create_accelerator(train.precision)
     data = survey(request.draft, request.tested, request.folds)
-    machine = Machine.of(accelerator, train.minutes)
-    surveying_s = request.indexing_s + time.monotonic() - began
-    # This may call the network, and no plan pays for compiling.
+    machine = Machine.detect(accelerator, train.minutes)
+    statistics_s = request.indexing_s + time.monotonic() - start_time
+    # This may run the network. It is not timed, since compiling does not count towards the budget.
     candidates = list_suitable(request, data, machine.is_experimental)
     require_method_files(request, candidates)
     if not _explain_estimates(request, machine):
         Progress(enabled=accelerator.is_main_process).say("timing   a few steps on this machine")
         choose = partial(plan_rehearsal, request, candidates, data)
-        machine = measure_machine(request, replace(machine, planning_s=surveying_s), choose, time_step, accelerator)
+        machine = measure_machine(request, replace(machine, planning_s=statistics_s), choose, time_step, accelerator)
     return candidates, data, machine
 
 
 def reassess(
     request: PlanRequest, time_step: Timer, candidates: Sequence[Candidate], data: Survey, machine: Machine
 ) -> tuple[Sequence[Candidate], Survey, Machine]:
-    """Time the network that takes the place of one whose weights are lacking. All processes call this together.
+    """Benchmark the network that replaces one whose weights could not be downloaded. All processes call this together.
 
     On a CPU, the timings of one network tell enough about another.
     """
@@ -68,25 +71,29 @@ def reassess(
 
 
 def make_plan(request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine) -> Plan:
-    """Return the plan for what `assess` has found. It passes over the weights that the request knows to be lacking.
+    """Return the plan for the results of `assess`. Candidates whose weights could not be downloaded are skipped.
 
     Raises:
-        CheckpointError: the weights are lacking, and no candidate does without.
+        CheckpointError: the weights could not be downloaded, and every candidate needs some.
     """
-    options, coarse = _fit_all(request, candidates, data, machine)
+    options, whole_frame_schedule = _fit_all(request, candidates, data, machine)
     chosen, notes = _find_available(request, rank_options(options))
     has_outlook = not notes and not request.draft.method
     outlook, advice = _describe_outlook(request, candidates, chosen, options) if has_outlook else ("", ())
-    plan, schedule = write_down(request, chosen, coarse, outlook), chosen.schedule
-    unused = [choice.reason for choice in chosen.own if choice.settings.get("train.unlabelled") is False]
+    plan = write_down(request, chosen, whole_frame_schedule, outlook)
+    schedule = chosen.schedule
+    unlabelled_notes = [
+        choice.reason for choice in chosen.extra_choices if choice.settings.get("train.unlabelled") is False
+    ]
     timings: dict[str, object] = {}
     if machine.timings:
         timings = {"slowness": machine.slowness, "rehearsals": [*map(dataclasses.asdict, machine.timings)]}
-        timings |= {} if request.given.keys() & LENGTHS else {"expected": schedule.expected}
+        if not request.given.keys() & LENGTH_SETTINGS:
+            timings["expected"] = schedule.expected
     return replace(
         plan,
         choices=(*plan.choices, _describe_timing(request, machine)),
-        notes=(*notes, *unused, *advice, *_warn_of_limits(request, chosen, options)),
+        notes=(*notes, *unlabelled_notes, *advice, *_warn_of_limits(request, chosen, options)),
         timings=timings,
     )
 
@@ -94,48 +101,53 @@ def make_plan(request: PlanRequest, candidates: Sequence[Candidate], data: Surve
 def plan_rehearsal(
     request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
 ) -> tuple[Schedule, Plan]:
-    """Return the best schedule and its settings for a rehearsal, quickly."""
-    given = {key: value for key, value in request.given.items() if (key, value) != ("train.batch_size", "auto")}
-    request = replace(request, given=given)
-    options, coarse = _fit_all(request, candidates, replace(data, training=data.typical[:1]), machine)
+    """Return the best schedule and its plan for a benchmark. For speed, candidates inspect only one video."""
+    user_settings = {key: value for key, value in request.given.items() if (key, value) != ("train.batch_size", "auto")}
+    request = replace(request, given=user_settings)
+    options, whole_frame_schedule = _fit_all(request, candidates, replace(data, training=data.typical[:1]), machine)
     chosen = _find_available(request, rank_options(options))[0]
-    if chosen.schedule.batch_factor < 1:  # a rehearsal of the usual batch times the smaller ones too
+    if chosen.schedule.batch_factor < 1:  # a benchmark of the default batch also times the smaller ones
         chosen = replace(chosen, schedule=replace(chosen.schedule, batch_factor=1.0))
-    plan = write_down(request, chosen, coarse, "")
-    timed_both_ways = "precision" if machine.device == "cpu" else "features"  # by a rehearsal in float32
+    plan = write_down(request, chosen, whole_frame_schedule, "")
+    timed_both_ways = "precision" if machine.device == "cpu" else "features"  # a float32 benchmark also tries bf16
     choices = tuple(choice for choice in plan.choices if choice.topic != timed_both_ways)
     return chosen.schedule, replace(plan, choices=choices)
 
 
 def _fit_all(
     request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
-) -> tuple[list[Option], Schedule]:
-    """Return what `list_options` does. A published method has a single option."""
+) -> tuple[list[PlanOption], Schedule]:
+    """Return the result of `list_options`, or the single option of a published method."""
     if request.draft.method is None:
         return list_options(request, candidates, data, machine)
     option = fit_method(request, candidates, data, machine)
     return [option], option.schedule
 
 
-def _find_available(request: PlanRequest, ranked: Sequence[Option]) -> tuple[Option, list[str]]:
-    """Return the first option whose weights are not lacking, and a note on the weights that are passed over."""
+def _find_available(request: PlanRequest, ranked: Sequence[PlanOption]) -> tuple[PlanOption, list[str]]:
+    """Return the first option whose weights are available, and a note on each set of weights that was skipped."""
     require_method_files(request, [ranked[0].schedule.candidate])
     lacking = request.lacking
-    passed: dict[str, str] = {}
+    skip_notes: dict[str, str] = {}
     for option in ranked:
         name = option.schedule.candidate.weights
         if name not in lacking:
-            return option, list(passed.values())
-        passed[name] = f"could not get the weights {name}, so expect a worse model. {lacking[name]}"
+            return option, list(skip_notes.values())
+        skip_notes[name] = f"could not get the weights {name}, so expect a worse model. {lacking[name]}"
     raise lacking[ranked[0].schedule.candidate.weights]
 
 
 def _explain_estimates(request: PlanRequest, machine: Machine) -> str:
-    """Say why this machine is not timed; empty if it is."""
+    """Return why this machine is not benchmarked; empty if it is."""
     train = request.draft.config.train
     if train.measure is False:
         return "train.measure=false"
-    if train.measure is None and train.minutes is None and machine.device == "cpu" and request.given.keys() & LENGTHS:
+    if (
+        train.measure is None
+        and train.minutes is None
+        and machine.device == "cpu"
+        and request.given.keys() & LENGTH_SETTINGS
+    ):
         return "you have set the length of training"
     if train.shard and machine.processes > 1:
         return "a sharded network cannot be timed on one device"
@@ -150,17 +162,21 @@ def _describe_timing(request: PlanRequest, machine: Machine) -> Choice:
 
 
 def _describe_outlook(
-    request: PlanRequest, candidates: Sequence[Candidate], chosen: Option, options: Sequence[Option]
+    request: PlanRequest, candidates: Sequence[Candidate], chosen: PlanOption, options: Sequence[PlanOption]
 ) -> tuple[str, tuple[str, ...]]:
-    """Say which other network more patients would allow, or more time would bring.
+    """Describe which better network more patients or more time would allow.
 
     Returns:
-        A sentence for the choice of the network, or else a note if only the time keeps it from being pretrained.
+        A sentence for the choice of the network, and notes. There is a note instead of the sentence if only the budget
+        prevents a pretrained network.
     """
-    data, machine, own = chosen.schedule.data, chosen.schedule.machine, chosen.schedule.candidate
-    lacks_weights = not own.weights and any(each.schedule.candidate.weights and each.has_patients for each in options)
+    data = chosen.schedule.data
+    machine = chosen.schedule.machine
+    current = chosen.schedule.candidate
+    has_pretrained_option = any(option.schedule.candidate.weights and option.has_enough_patients for option in options)
+    lacks_weights = not current.weights and has_pretrained_option
     for better in options[: options.index(chosen)]:
-        if not lacks_weights and not better.has_patients and better.schedule.affordable:
+        if not lacks_weights and not better.has_enough_patients and better.schedule.affordable:
             other = better.schedule.candidate
             return f". With {other.least_patients} training patients it could be {other.summary}", ()
     for doublings, factor in itertools.product(range(10 if lacks_weights else 4), (1.5, 2)):
@@ -169,32 +185,34 @@ def _describe_outlook(
         if lacks_weights and other.weights:
             problem = f"train.minutes={machine.minutes:g} is too little for a pretrained network on these data"
             return "", (f"{problem}: it needs about train.minutes={longer.minutes}",)
-        if not lacks_weights and other.summary != own.summary and (other.weights or not own.weights):
+        if not lacks_weights and other.summary != current.summary and (other.weights or not current.weights):
             return f". With train.minutes={longer.minutes} it would be {other.summary}", ()
     return "", ()
 
 
-def _warn_of_limits(request: PlanRequest, chosen: Option, options: Sequence[Option]) -> Iterator[str]:
+def _warn_of_limits(request: PlanRequest, chosen: PlanOption, options: Sequence[PlanOption]) -> Iterator[str]:
     """Yield notes if the frames, the memory or the budget are too small for a good model."""
     schedule = chosen.schedule
     budget = f"train.minutes={schedule.machine.minutes:g}"
-    pretrained = [each.schedule for each in options if each.schedule.candidate.weights and each.has_patients]
-    if schedule.ceiling < LEAST_CEILING:
+    pretrained = [
+        option.schedule for option in options if option.schedule.candidate.weights and option.has_enough_patients
+    ]
+    if schedule.dice_ceiling < MIN_DICE_CEILING:
         yield (
             f"a class is too small or too thin for {schedule.size[0]} x {schedule.size[1]} pixels: at the resolution "
-            f"of this network's output, its masks keep a Dice of {schedule.ceiling:.2f}. Crop the videos to the "
+            f"of this network's output, its masks keep a Dice of {schedule.dice_ceiling:.2f}. Crop the videos to the "
             "structure, or set a larger clip.size"
         )
     if schedule.machine.problem:
         yield f"a trial of a network has failed, so the run may not keep to {budget}: {schedule.machine.problem}"
-    if not schedule.candidate.weights and pretrained and not any(each.fits_memory for each in pretrained):
+    if not schedule.candidate.weights and pretrained and not any(other.fits_memory for other in pretrained):
         yield f"no pretrained network fits into {schedule.machine.memory_gb:.1f} GB, so expect a worse model"
     if not schedule.fits_memory and schedule.steps:
         yield (
             f"a step needs about {schedule.estimate_memory_gb(schedule.accumulate):.1f} GB, and may not fit into the "
             "memory. If it fails, set a smaller clip.size or fewer clip.frames"
         )
-    if request.given.keys() & LENGTHS:
+    if request.given.keys() & LENGTH_SETTINGS:
         return
     if (
         schedule.steps < schedule.candidate.least_steps
@@ -207,9 +225,9 @@ def _warn_of_limits(request: PlanRequest, chosen: Option, options: Sequence[Opti
         )
     if schedule.minutes > 1.2 * schedule.machine.minutes:
         test_minutes = schedule.estimate_reading_s("test") / 60
-        tested = len(request.tested) or schedule.test_videos  # whole patients seldom give exactly the wanted share
-        test = f". Scoring all {tested:,} test cases takes {max(1, test_minutes):.0f} min of that"
+        num_test_cases = len(request.tested) or schedule.test_videos  # the latter is only an estimate
+        test_phrase = f". Scoring all {num_test_cases:,} test cases takes {max(1, test_minutes):.0f} min of that"
         yield (
             f"reading, encoding and scoring make this run take about {schedule.minutes:.0f} min, despite {budget}"
-            + (test if schedule.overtime_s else "")
+            + (test_phrase if schedule.overtime_s else "")
         )

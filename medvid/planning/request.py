@@ -1,4 +1,4 @@
-"""What a plan is made for. Imports no torch."""
+"""The inputs of the planner. This module imports no torch."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -10,7 +10,7 @@ from medvid_core.specs import Settings
 
 
 class Relative(NamedTuple):
-    """A model that follows the plan of another, with the ``key=value`` words of the settings that it has added."""
+    """Another model that must run with the same plan, and the ``key=value`` overrides that it adds."""
 
     model: str
     settings: tuple[str, ...] = ()
@@ -18,19 +18,19 @@ class Relative(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class PlanRequest:
-    """All that the planner is told.
+    """Everything that a plan is made from, except the data and the machine.
 
     Attributes:
-        draft: the configuration without a plan; its ``weights`` are the user's.
-        given: the user's own settings, which the plan leaves alone.
-        chooses_weights: false if the user has chosen the weights, random ones included.
+        draft: the configuration before planning; its ``weights`` are the user's.
+        given: the settings that the user has given, which the plan never changes.
+        chooses_weights: False if the user has chosen the weights, including random ones.
         lacking: the errors of the downloads that have failed, by the name of their `Weights`.
-        tested: the ids of the test cases, at which the plan does not look.
-        folds: of a cross-validation; 0 for a single run.
-        searches: whether settings or models are compared, so that all must keep the usual validation part.
+        tested: the ids of the test cases, which the planner must not inspect.
+        folds: the number of folds of a cross-validation; 0 for a single run.
+        searches: whether settings or models are compared, so that all runs must keep the usual validation split.
         relatives: other models that will follow this plan, so that it must leave time and memory for them too.
-        is_preview: whether the settings are only printed, so that the machine is not timed.
-        indexing_s: how long listing and checking the cases has taken. The budget pays for that too.
+        is_preview: whether the settings are only printed, so that the machine is not benchmarked.
+        indexing_s: the seconds that indexing the data has taken, which count towards the budget.
     """
 
     draft: ResolvedConfig

@@ -1,4 +1,4 @@
-"""Choose the frame size, the patches, the batch and the windows that the budget pays for."""
+"""Choose the frame size, the patch size, the batch size and the number of windows that fit the budget."""
 
 import math
 from dataclasses import replace
@@ -7,46 +7,55 @@ from medvid.measuring.vocabulary import names_sides
 from medvid.planning.authors import FEW_PATIENTS
 from medvid.planning.budget import Schedule
 from medvid.planning.detail import SCALES
-from medvid.planning.rules import frame_shape, is_for_detail
+from medvid.planning.rules import choose_frame_shape, is_for_detail
 from medvid.planning.survey import Survey
 from medvid_core.tasks import without_masks
 
-AMPLE = 3
+AMPLE_STEPS_FACTOR = 3
 """Larger frames are worth their cost once training has this many times the candidate's ``least_steps``."""
 
-LEAST_AREA = 150
+MIN_CLASS_AREA = 150
 """Frames that patches are cut from are not shrunk so far that the smallest class covers fewer pixels than this."""
 
-LEAST_CEILING, AMPLE_CEILING = 0.9, 0.95
-"""The Dice that masks keep at a size: below the first it loses much detail, and from the second on little."""
+MIN_DICE_CEILING = 0.9
+"""A frame size at which the downscaled masks keep a lower Dice than this loses much detail."""
 
-SMALL_EXTENT, PATCH_SIDE = 0.4, 0.6
-"""Structures that span up to the first share of a frame's side are learnt from patches with the second."""
+AMPLE_DICE_CEILING = 0.95
+"""A frame size at which they keep at least this Dice loses little."""
+
+SMALL_EXTENT = 0.4
+"""Structures that span at most this fraction of a frame's side are trained on in patches."""
+
+PATCH_SIDE_FRACTION = 0.6
+"""The side of those patches, as a fraction of the frame's side."""
 
 LARGE_VIDEO_SIDE = 192
 """Videos with fewer pixels than a square of this side gain nothing from such patches."""
 
-_LEAST_PATCH_SIDE = 48
-"""A smaller patch leaves too few places at the coarsest level of a network that is made for whole frames."""
+_MIN_PATCH_SIDE = 48
+"""A smaller patch leaves too few positions in the coarsest feature map of a network made for whole frames."""
 
-LEAST_POINT_GAP = 2
-"""Two landmarks can be told apart if they lie so many pixels of the network's output from each other."""
+MIN_POINT_GAP = 2
+"""Two landmarks can be told apart if they are this many pixels apart in the network's output."""
 
-MOST_CLIP_PIXELS = 2**21
+MAX_CLIP_PIXELS = 2**21
 """The pixels of the whole frames of a clip. Scoring holds several such clips, and with more it takes over 4 GB."""
 
-_BATCH_CHANGES = 2
-"""A GPU's usual batch is halved or doubled up to so many times."""
+_MAX_BATCH_CHANGES = 2
+"""A GPU's default batch size is halved or doubled at most this many times."""
 
-_LEAST_STEP_GAIN, _MOST_STEP_LOSS = 1.4, 1.25
-"""Half the batch must bring so many times the steps. Twice the batch may make a step take so many times as long."""
+_MIN_STEP_SPEEDUP = 1.4
+"""The batch is halved only if that makes a step this many times as fast."""
+
+_MAX_STEP_SLOWDOWN = 1.25
+"""The batch is doubled only if a step then takes at most this many times as long."""
 
 
-def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
+def fit_frame_size(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     """Return the schedule at the best frame size, and the reason for that size.
 
     Args:
-        draft: all but ``size`` and ``most_windows``.
+        draft: a schedule that is complete except for ``size`` and ``most_windows``.
         multiple: height and width must be multiples of this.
     """
     data = draft.data
@@ -55,21 +64,27 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     if is_for_detail(candidate):
         return _fit_patches(draft, multiple)
     sides = [side for side in candidate.sides if side**2 <= 1.1 * math.prod(data.size)] or candidate.sides[:1]
-    sizes = [draft.size] if "clip.size" in draft.fixed else [frame_shape(data, candidate, s, multiple) for s in sides]
+    sizes = (
+        [draft.size]
+        if "clip.size" in draft.fixed
+        else [choose_frame_shape(data, candidate, side, multiple) for side in sides]
+    )
     options = [_focus_on_structures(replace(draft, size=size), multiple) for size in sizes]
-    options = [_fewer_windows(_fit_batch(option)) for option in options]
+    options = [_limit_windows(_fit_batch(option)) for option in options]
     if len(candidate.sides) == 1:
         return options[0], f"the recipe is made for this size; {source}"
-    # where decoding takes most of the time, small frames buy hardly any steps
-    enough_steps = min(AMPLE * candidate.least_steps, options[0].useful_steps, 0.6 * options[0].affordable_steps)
-    ample = [each for each in options if each.affordable and each.affordable_steps >= enough_steps]
-    # seeing all comes before seeing it large
-    ample = [each for each in ample if each.training_windows == options[0].training_windows]
+    # if decoding takes most of the time, small frames gain hardly any steps
+    enough_steps = min(
+        AMPLE_STEPS_FACTOR * candidate.least_steps, options[0].useful_steps, 0.6 * options[0].affordable_steps
+    )
+    ample = [option for option in options if option.affordable and option.affordable_steps >= enough_steps]
+    # covering the whole video matters more than resolution
+    ample = [option for option in ample if option.training_windows == options[0].training_windows]
     best = ample[-1] if ample else options[0]
-    larger = [each for each in options[options.index(best) + 1 :] if each.affordable]
-    if best.ceiling < LEAST_CEILING and larger:
-        finer = next((each for each in larger if each.ceiling >= LEAST_CEILING), larger[-1])
-        loss = f"the network's output would leave their masks a Dice of {best.ceiling:.2f}"
+    larger = [option for option in options[options.index(best) + 1 :] if option.affordable]
+    if best.dice_ceiling < MIN_DICE_CEILING and larger:
+        finer = next((option for option in larger if option.dice_ceiling >= MIN_DICE_CEILING), larger[-1])
+        loss = f"the network's output would leave their masks a Dice of {best.dice_ceiling:.2f}"
         return finer, f"{source}, and at {best.size[0]} x {best.size[1]} {loss}"
     if not _separates_points(best) and larger:
         finer = next(filter(_separates_points, larger), larger[-1])
@@ -84,13 +99,13 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
 
 
 def _fit_batch(schedule: Schedule) -> Schedule:
-    """Choose a GPU's batch from its timings: a smaller one if that buys needed steps, a larger one if it is idle."""
-    given = {*schedule.fixed, *schedule.candidate.settings}
-    if not schedule.overhead_s or given & {"train.batch_size", "train.epochs", "train.max_steps"}:
+    """Adjust a GPU's batch size by its timings: smaller if that gains needed steps, larger if the GPU is idle."""
+    fixed_keys = {*schedule.fixed, *schedule.candidate.settings}
+    if not schedule.overhead_s or fixed_keys & {"train.batch_size", "train.epochs", "train.max_steps"}:
         return schedule
-    for factor, is_better in ((0.5, _buys_steps), (2.0, _fills_device)):
+    for factor, is_better in ((0.5, _gains_needed_steps), (2.0, _fills_device)):
         best = schedule
-        for _ in range(_BATCH_CHANGES):
+        for _ in range(_MAX_BATCH_CHANGES):
             changed = replace(best, batch_factor=factor * best.batch_factor)
             if changed.batch_size == best.batch_size or not is_better(changed, best):
                 break
@@ -100,16 +115,18 @@ def _fit_batch(schedule: Schedule) -> Schedule:
     return schedule
 
 
-def _buys_steps(smaller: Schedule, usual: Schedule) -> bool:
-    lacks_steps = usual.affordable_steps < min(AMPLE * usual.candidate.least_steps, usual.useful_steps)
-    return lacks_steps and usual.step_s >= _LEAST_STEP_GAIN * smaller.step_s
+def _gains_needed_steps(smaller: Schedule, current: Schedule) -> bool:
+    lacks_steps = current.affordable_steps < min(
+        AMPLE_STEPS_FACTOR * current.candidate.least_steps, current.useful_steps
+    )
+    return lacks_steps and current.step_s >= _MIN_STEP_SPEEDUP * smaller.step_s
 
 
-def _fills_device(larger: Schedule, usual: Schedule) -> bool:
+def _fills_device(larger: Schedule, current: Schedule) -> bool:
     """Whether a larger batch costs little. Where the epochs are limited, it would cost half of the steps."""
-    has_ample_steps = larger.affordable_steps >= AMPLE * larger.candidate.least_steps
-    is_cheap = larger.step_s <= _MOST_STEP_LOSS * usual.step_s and larger.accumulate == usual.accumulate
-    return usual.suits_long_runs and larger.epoch_steps > 1 and has_ample_steps and is_cheap
+    has_ample_steps = larger.affordable_steps >= AMPLE_STEPS_FACTOR * larger.candidate.least_steps
+    is_cheap = larger.step_s <= _MAX_STEP_SLOWDOWN * current.step_s and larger.accumulate == current.accumulate
+    return current.suits_long_runs and larger.epoch_steps > 1 and has_ample_steps and is_cheap
 
 
 def _focus_on_structures(draft: Schedule, multiple: int) -> Schedule:
@@ -117,19 +134,19 @@ def _focus_on_structures(draft: Schedule, multiple: int) -> Schedule:
     if not _allows_patches(draft) or not _suits_patches(draft.data):
         return draft
     step = math.lcm(16, multiple)
-    patch = tuple(step * round(PATCH_SIDE * side / step) for side in draft.size)
-    return replace(draft, patch=patch) if min(patch) >= _LEAST_PATCH_SIDE else draft
+    patch = tuple(step * round(PATCH_SIDE_FRACTION * side / step) for side in draft.size)
+    return replace(draft, patch=patch) if min(patch) >= _MIN_PATCH_SIDE else draft
 
 
 def _allows_patches(draft: Schedule) -> bool:
     """Whether the plan may choose patches. A network that the user has changed may need whole frames."""
-    own = {key: value for key, value in draft.candidate.settings.items() if key.startswith("model.")}
-    is_unchanged = all(draft.fixed.get(key, value) == value for key, value in own.items())
+    model_settings = {key: value for key, value in draft.candidate.settings.items() if key.startswith("model.")}
+    is_unchanged = all(draft.fixed.get(key, value) == value for key, value in model_settings.items())
     return draft.candidate.allows_patches and is_unchanged and "clip.patch" not in draft.fixed
 
 
 def _suits_patches(data: Survey) -> bool:
-    """Whether few patients show small structures in large pictures, and nothing depends on their place in these."""
+    """Whether there are few patients, with small structures in large images whose position does not matter."""
     has_sides = data.has_sided_masks or names_sides(data.outputs)
     if has_sides or data.shows_sectors or data.has_other_streams or without_masks(data.outputs):
         return False
@@ -139,30 +156,36 @@ def _suits_patches(data: Survey) -> bool:
 
 def _separates_points(schedule: Schedule) -> bool:
     scale = math.sqrt(math.prod(schedule.size) / math.prod(schedule.data.size))
-    return scale * schedule.data.point_gap >= LEAST_POINT_GAP * schedule.candidate.output_stride
+    return scale * schedule.data.point_gap >= MIN_POINT_GAP * schedule.candidate.output_stride
 
 
 def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     """Choose the smallest frames that keep the masks' detail, and the largest patches that leave ample steps."""
-    data, candidate, step = draft.data, draft.candidate, math.lcm(16, multiple)
-    sizes = [
-        (step * max(1, round(s * data.size[0] / step)), step * max(1, round(s * data.size[1] / step))) for s in SCALES
+    data = draft.data
+    candidate = draft.candidate
+    step = math.lcm(16, multiple)
+
+    def round_side(side: float) -> int:
+        return step * max(1, round(side / step))
+
+    sizes = [(round_side(scale * data.size[0]), round_side(scale * data.size[1])) for scale in SCALES]
+    sizes = [size for size in sizes if draft.frames * math.prod(size) <= MAX_CLIP_PIXELS] or sizes[:1]
+    sized_options = [draft] if "clip.size" in draft.fixed else [replace(draft, size=size) for size in sizes]
+    large_enough = [
+        option for option in sized_options if (data.smallest or 1.0) * math.prod(option.size) >= MIN_CLASS_AREA
     ]
-    sizes = [size for size in sizes if draft.frames * math.prod(size) <= MOST_CLIP_PIXELS] or sizes[:1]
-    framed = [draft] if "clip.size" in draft.fixed else [replace(draft, size=size) for size in sizes]
-    large_enough = [each for each in framed if (data.smallest or 1.0) * math.prod(each.size) >= LEAST_AREA]
-    best = next((each for each in large_enough if each.ceiling >= AMPLE_CEILING), framed[-1])
+    best = next((option for option in large_enough if option.dice_ceiling >= AMPLE_DICE_CEILING), sized_options[-1])
     if candidate.patches and "clip.patch" not in draft.fixed:
         patches = [(min(side, best.size[0]), min(side, best.size[1])) for side in candidate.patches]
         options = [_fit_batch(replace(best, patch=patch)) for patch in patches]
-        options = [each for each in options if each.has_context] or options[-1:]
-        ample = [each for each in options if each.affordable_steps >= AMPLE * candidate.least_steps]
+        options = [option for option in options if option.has_context] or options[-1:]
+        ample = [option for option in options if option.affordable_steps >= AMPLE_STEPS_FACTOR * candidate.least_steps]
         best = ample[-1] if ample else options[0]
     source = f"the videos are {data.size[0]} x {data.size[1]}"
-    return best, f"{source}, and at this size their masks keep a Dice of {best.ceiling:.2f}"
+    return best, f"{source}, and at this size their masks keep a Dice of {best.dice_ceiling:.2f}"
 
 
-def _fewer_windows(schedule: Schedule) -> Schedule:
+def _limit_windows(schedule: Schedule) -> Schedule:
     """Limit the windows of videos with one label, unless the user has set their number."""
     if schedule.data.level != "clip" or schedule.fixed.keys() & {"clip.windows", "train.max_windows"}:
         return schedule

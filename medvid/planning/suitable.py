@@ -1,4 +1,4 @@
-"""Which of a model's candidates go with the data, and with the weights and settings that the user has chosen."""
+"""Select the candidates of a model that suit the data, and the weights and settings that the user has chosen."""
 
 import dataclasses
 import math
@@ -17,117 +17,163 @@ from medvid_core.config.settings import with_lists
 from medvid_core.errors import ConfigError
 from medvid_core.specs import Candidate, ModelSpec, Settings, Weights, resolve
 
-_RECIPE = Candidate(summary="the model's own recipe", refine="medvid.own.cost:derive_candidate")
+_DEFAULT_CANDIDATE = Candidate(summary="the model's own recipe", refine="medvid.own.cost:derive_candidate")
 """The only candidate of a model that lists none."""
 
 
 def list_suitable(request: PlanRequest, data: Survey, for_gpu: bool = False) -> Sequence[Candidate]:
-    """Return the candidates for these tasks that go with the weights and the architecture which the user has chosen.
+    """Return the candidates for the data's tasks that are compatible with the user's weights and architecture.
 
-    Only ``for_gpu`` does it include those that need one.
+    Candidates that need a GPU are included only with ``for_gpu``. Most filters are skipped if they would leave nothing.
     """
-    model, theirs, given = request.draft.model, request.draft.weights, request.given
+    model = request.draft.model
+    user_weights = request.draft.weights
+    user_settings = request.given
     if request.draft.method:
         return list_method_candidates(request)
+
+    # 1. Filter by the task, the device and the model's own rules.
     tasks = {output.task for output in data.outputs}
-    able = [each for each in model.candidates or (_RECIPE,) if not each.tasks or tasks <= set(each.tasks)]
-    if not able:
+    all_candidates = model.candidates or (_DEFAULT_CANDIDATE,)
+    eligible = [candidate for candidate in all_candidates if not candidate.tasks or tasks <= set(candidate.tasks)]
+    if not eligible:
         raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
-    able = [resolve(each.refine)(each, request.draft, data.outputs) if each.refine else each for each in able]
+    eligible = [
+        resolve(candidate.refine)(candidate, request.draft, data.outputs) if candidate.refine else candidate
+        for candidate in eligible
+    ]
     trained = _get_trained_settings(request)
     if not (for_gpu or trained):
-        able = [each for each in able if not (isinstance(each, SpecialCandidate) and each.needs_gpu)] or able
+        eligible = [candidate for candidate in eligible if not _needs_gpu(candidate)] or eligible
     demand = Demand(
         data=data,
-        segments=classify_segments(data, given),
-        given=given,
-        weights=theirs,
+        segments=classify_segments(data, user_settings),
+        given=user_settings,
+        weights=user_weights,
         is_trained=bool(trained),
         chooses_weights=request.chooses_weights,
     )
-    for select in dict.fromkeys(each.select for each in able if isinstance(each, SpecialCandidate) and each.select):
-        able = resolve(select)(able, demand)
-    if theirs is not None and trained:
-        changed = {key: given[key] for key in trained if key in given}
-        return match_candidates(model, _keep_trainable(able, given), {**trained, **changed}, theirs.name)
-    able = _keep_closest(request, able)
-    able = [each for each in able if math.isinf(each.span_s) == rules.has_long_videos(data)] or able
-    able = _keep_trainable(able, given)
-    card = {weights.name: weights for weights in model.card.weights}
-    random = [each for each in able if not each.weights]
-    pretrained = [each for each in able if each.weights]
-    resized = [other for each in pretrained if (other := _resize(request, each))]
-    if theirs is not None:
-        named = [each for each in pretrained if each.weights == theirs.name]
-        alike = [each for each in pretrained if card[each.weights].source == theirs.source]
-        same_network = [each for each in pretrained if _share_backbone(model, card[each.weights], theirs)]
+    selectors = [
+        candidate.select for candidate in eligible if isinstance(candidate, SpecialCandidate) and candidate.select
+    ]
+    for select in dict.fromkeys(selectors):
+        eligible = resolve(select)(eligible, demand)
+
+    # 2. A complete trained model determines the network.
+    if user_weights is not None and trained:
+        changed = {key: user_settings[key] for key in trained if key in user_settings}
+        return match_candidates(
+            model, _keep_trainable(eligible, user_settings), {**trained, **changed}, user_weights.name
+        )
+
+    # 3. Filter by the user's settings and by the length of the videos.
+    eligible = _keep_closest(request, eligible)
+    has_long_videos = rules.has_long_videos(data)
+    eligible = [candidate for candidate in eligible if math.isinf(candidate.span_s) == has_long_videos] or eligible
+    eligible = _keep_trainable(eligible, user_settings)
+
+    # 4. If the user has chosen the weights, take the candidates whose own weights are most like those.
+    weights_by_name = {weights.name: weights for weights in model.card.weights}
+    from_scratch = [candidate for candidate in eligible if not candidate.weights]
+    pretrained = [candidate for candidate in eligible if candidate.weights]
+    variants = [variant for candidate in pretrained if (variant := _switch_variant(request, candidate))]
+    if user_weights is not None:
+        pairs = [(candidate, weights_by_name[candidate.weights]) for candidate in pretrained]
+        same_name = [candidate for candidate in pretrained if candidate.weights == user_weights.name]
+        same_source = [candidate for candidate, weights in pairs if weights.source == user_weights.source]
+        same_network = [candidate for candidate, weights in pairs if _share_backbone(model, weights, user_weights)]
         # the same network in another library's format
-        converted = [each for each in pretrained if card[each.weights].settings.keys() == theirs.settings.keys()]
-        closest = same_network or alike or converted
-        others = [replace(_resize(request, each) or each, weights=each.weights) for each in closest]
-        return named or others or random or able
+        converted = [
+            candidate for candidate, weights in pairs if weights.settings.keys() == user_weights.settings.keys()
+        ]
+        closest = same_network or same_source or converted
+        similar = [
+            replace(_switch_variant(request, candidate) or candidate, weights=candidate.weights)
+            for candidate in closest
+        ]
+        return same_name or similar or from_scratch or eligible
     if not request.chooses_weights:
-        return random or able
+        return from_scratch or eligible
 
-    def fits(candidate: Candidate) -> bool:
-        needed = card[candidate.weights].settings if candidate.weights else {}
+    # 5. Otherwise, take those whose weights fit the user's architecture and frame size.
+    def fits_architecture(candidate: Candidate) -> bool:
+        needed = weights_by_name[candidate.weights].settings if candidate.weights else {}
         needed = {key: candidate.settings.get(key, value) for key, value in needed.items()}
-        return all(given.get(key, value) == value for key, value in needed.items() if key.startswith("model."))
+        return all(user_settings.get(key, value) == value for key, value in needed.items() if key.startswith("model."))
 
-    def takes_size(candidate: Candidate) -> bool:
-        size = card[candidate.weights].settings.get("clip.size") if candidate.weights else None
+    def fits_size(candidate: Candidate) -> bool:
+        size = weights_by_name[candidate.weights].settings.get("clip.size") if candidate.weights else None
         if size and _is_specialised(candidate):  # it builds the encoder for a size of its own
             size = candidate.sides * 2
-        return not size or "clip.size" not in given or tuple(size) == tuple(request.draft.config.clip.size)
+        return not size or "clip.size" not in user_settings or tuple(size) == tuple(request.draft.config.clip.size)
 
     patients = data.patients * (1 - data.test - data.val)
-    is_served = any(fits(each) and each.least_patients <= patients for each in pretrained)
-    if not is_served and any(each not in pretrained for each in resized):
-        return [*resized, *(dataclasses.replace(each, weights="") for each in resized)]  # if the download fails
-    able = [each for each in able if fits(each)] or able
-    sized = [each for each in able if takes_size(each)]
-    return sized if any(each.weights for each in sized) else able  # a size alone costs no pretraining
+    has_usable_weights = any(
+        fits_architecture(candidate) and candidate.least_patients <= patients for candidate in pretrained
+    )
+    if not has_usable_weights and any(variant not in pretrained for variant in variants):
+        fallbacks = [replace(variant, weights="") for variant in variants]  # in case the download fails
+        return [*variants, *fallbacks]
+    eligible = [candidate for candidate in eligible if fits_architecture(candidate)] or eligible
+    sized = [candidate for candidate in eligible if fits_size(candidate)]
+    # a frame size alone is no reason to give up pretrained weights
+    return sized if any(candidate.weights for candidate in sized) else eligible
 
 
-def _share_backbone(model: ModelSpec, one: Weights, other: Weights) -> bool:
+def _needs_gpu(candidate: Candidate) -> bool:
+    return isinstance(candidate, SpecialCandidate) and candidate.needs_gpu
+
+
+def _share_backbone(model: ModelSpec, weights: Weights, other: Weights) -> bool:
     keys = list_backbone_settings(model)
-    return bool(keys) and all(one.settings[key] == other.settings.get(key) for key in keys)
+    return bool(keys) and all(weights.settings[key] == other.settings.get(key) for key in keys)
 
 
 def list_method_candidates(request: PlanRequest) -> list[Candidate]:
-    """Return the ``network`` and the ``short`` run of the published method that is asked for; without one, nothing."""
+    """Return the ``network`` and ``short`` candidates of the requested published method; empty without one."""
     method = request.draft.method
-    return [_follow_variant(request, each) for each in (method.network, method.short)] if method else []
+    return [_adapt_method_weights(request, candidate) for candidate in (method.network, method.short)] if method else []
 
 
-def _follow_variant(request: PlanRequest, candidate: Candidate) -> Candidate:
-    """Give a method the weights of the user's network. Without any, the run says that it starts at random."""
+def _adapt_method_weights(request: PlanRequest, candidate: Candidate) -> Candidate:
+    """Give a method's candidate the weights of the user's network variant, or random ones if there are none."""
     if not candidate.weights:
         return candidate
-    return _resize(request, candidate) or (replace(candidate, weights="") if request.chooses_weights else candidate)
+    return _switch_variant(request, candidate) or (
+        replace(candidate, weights="") if request.chooses_weights else candidate
+    )
 
 
-def _resize(request: PlanRequest, candidate: Candidate) -> Candidate | None:
-    """Fit a pretrained candidate to the size that the user's settings or weights name; None if the card lacks that.
+def _switch_variant(request: PlanRequest, candidate: Candidate) -> Candidate | None:
+    """Switch a pretrained candidate to the network variant that the user's settings or weights name, such as B3 to B0.
 
-    The candidate gets the weights of that size from the same source, and a cost that grows with their file.
+    The candidate gets that variant's weights from the same source, and a cost in proportion to their file size. Returns
+    None if the model card has no such weights.
     """
-    card = {weights.name: weights for weights in request.draft.model.card.weights}
-    usual = card[candidate.weights]
-    chosen = {**(request.draft.weights.settings if request.draft.weights else {}), **request.given}
-    changed = {key: chosen[key] for key in usual.settings if key.startswith("model.") and key in chosen}
-    wanted = _get_network({**usual.settings, **changed})
-    alike = (each for each in (usual, *card.values()) if each.source == usual.source and each.address)
-    weights = next((each for each in alike if _get_network(each.settings) == wanted), None)
-    if weights is None or weights is usual:
+    weights_by_name = {weights.name: weights for weights in request.draft.model.card.weights}
+    default_weights = weights_by_name[candidate.weights]
+    user_choices = {**(request.draft.weights.settings if request.draft.weights else {}), **request.given}
+    changed = {
+        key: user_choices[key] for key in default_weights.settings if key.startswith("model.") and key in user_choices
+    }
+    target_settings = _get_model_settings({**default_weights.settings, **changed})
+    same_source = (
+        variant
+        for variant in (default_weights, *weights_by_name.values())
+        if variant.source == default_weights.source and variant.address
+    )
+    weights = next(
+        (variant for variant in same_source if _get_model_settings(variant.settings) == target_settings), None
+    )
+    if weights is None or weights is default_weights:
         return candidate if weights else None
     needed = {**weights.settings, **changed}
-    is_known = bool(weights.megabytes and usual.megabytes)
-    growth = weights.megabytes / usual.megabytes if is_known else 1.0
-    borrowed = "the recipe" if is_known else "the recipe and the time estimate"
+    is_known = bool(weights.megabytes and default_weights.megabytes)
+    growth = weights.megabytes / default_weights.megabytes if is_known else 1.0
+    recipe_phrase = "the recipe" if is_known else "the recipe and the time estimate"
     return replace(
         candidate,
-        summary=f"{weights.name}, with {borrowed} of: {candidate.summary}",
+        summary=f"{weights.name}, with {recipe_phrase} of: {candidate.summary}",
         weights=weights.name,
         settings={key: needed.get(key, value) for key, value in candidate.settings.items()},
         cost=candidate.cost * (1.0 if candidate.encoder_cost else growth),
@@ -135,7 +181,7 @@ def _resize(request: PlanRequest, candidate: Candidate) -> Candidate | None:
     )
 
 
-def _get_network(settings: Settings) -> Settings:
+def _get_model_settings(settings: Settings) -> Settings:
     return {key: value for key, value in settings.items() if key.startswith("model.")}
 
 
@@ -143,10 +189,10 @@ def _is_specialised(candidate: Candidate) -> bool:
     return isinstance(candidate, SpecialCandidate) and candidate.is_specialised
 
 
-def _keep_trainable(candidates: list[Candidate], given: Settings) -> list[Candidate]:
-    """Leave out those that are fitted without any step, if the user asks for epochs."""
-    with_steps = [each for each in candidates if each.settings.get("train.max_steps") != 0]
-    return with_steps if with_steps and "train.epochs" in given else candidates
+def _keep_trainable(candidates: list[Candidate], user_settings: Settings) -> list[Candidate]:
+    """Drop the candidates that are fitted without gradient steps, if the user has set ``train.epochs``."""
+    with_steps = [candidate for candidate in candidates if candidate.settings.get("train.max_steps") != 0]
+    return with_steps if with_steps and "train.epochs" in user_settings else candidates
 
 
 def find_given_backbone(request: PlanRequest) -> Settings:
@@ -155,85 +201,102 @@ def find_given_backbone(request: PlanRequest) -> Settings:
 
 
 def find_foreign_settings(request: PlanRequest, candidate: Candidate) -> Settings:
-    """Return the settings that go with weights or an architecture that are the user's, not the candidate's."""
-    theirs = request.draft.weights
-    is_foreign = theirs is not None and (theirs.name != candidate.weights or bool(_get_trained_settings(request)))
-    of_weights = theirs.settings if theirs and is_foreign else {}
-    if not of_weights and not find_given_backbone(request):
+    """Return the settings implied by the user's weights or backbone, where these differ from the candidate's."""
+    user_weights = request.draft.weights
+    is_foreign = user_weights is not None and (
+        user_weights.name != candidate.weights or bool(_get_trained_settings(request))
+    )
+    weights_settings = user_weights.settings if user_weights and is_foreign else {}
+    if not weights_settings and not find_given_backbone(request):
         return {}
-    chosen = {**candidate.settings, **of_weights, **request.given, "weights": theirs is not None}
-    return {**derive_settings(request.draft.model, chosen), **of_weights}
+    merged = {**candidate.settings, **weights_settings, **request.given, "weights": user_weights is not None}
+    return {**derive_settings(request.draft.model, merged), **weights_settings}
 
 
 def _get_trained_settings(request: PlanRequest) -> Settings:
     """Return the ``model.…`` settings of the user's weights if these are a whole trained model; otherwise none."""
-    theirs, config = request.draft.weights, resolve(request.draft.model.config)
+    user_weights = request.draft.weights
+    config = resolve(request.draft.model.config)
     optional = ("scan_backend", *request.draft.model.added_settings)  # the weights may be those of a base model
     keys = [f"model.{field.name}" for field in dataclasses.fields(config) if field.name not in optional]
-    return {key: theirs.settings[key] for key in keys} if theirs and theirs.settings.keys() >= set(keys) else {}
+    if user_weights and user_weights.settings.keys() >= set(keys):
+        return {key: user_weights.settings[key] for key in keys}
+    return {}
 
 
 def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Leave out candidates that cannot be built with the user's settings, or whose flags another one fits better.
+    """Drop candidates that cannot be built with the user's settings, or that match the user's flags worse than another.
 
-    Only candidates with the same weights and purpose compete, so a flag alone costs neither pretraining nor detail.
+    Only candidates with the same weights and purpose compete, so a flag alone never rules out pretraining or detail.
     """
     model = request.draft.model
-    wanted = {key: value for key, value in request.given.items() if key.startswith("model.") and key != "model.name"}
+    user_model_settings = {
+        key: value for key, value in request.given.items() if key.startswith("model.") and key != "model.name"
+    }
     defaults = {f"model.{field.name}": field.default for field in dataclasses.fields(resolve(model.config))}
-    flags = {key: bool(value) for key, value in wanted.items() if isinstance(value, int)}
+    flags = {key: bool(value) for key, value in user_model_settings.items() if isinstance(value, int)}
 
     def can_be_built(candidate: Candidate) -> bool:
-        own = {**candidate.settings, **candidate.if_still, **find_foreign_settings(request, candidate), **wanted}
-        return accepts_settings(model, own)
+        settings = {
+            **candidate.settings,
+            **candidate.if_still,
+            **find_foreign_settings(request, candidate),
+            **user_model_settings,
+        }
+        return accepts_settings(model, settings)
 
     def measure_distance(candidate: Candidate) -> tuple[int, bool, bool]:
-        own = {**defaults, **candidate.settings}
-        differences = sum(bool(own.get(key)) != is_on for key, is_on in flags.items())
+        settings = {**defaults, **candidate.settings}
+        differences = sum(bool(settings.get(key)) != is_on for key, is_on in flags.items())
         return differences, not _is_specialised(candidate), candidate.is_fallback
 
-    def compete(one: Candidate, other: Candidate) -> bool:
-        return one.weights == other.weights and rules.is_for_detail(one) == rules.is_for_detail(other)
+    def compete(candidate: Candidate, other: Candidate) -> bool:
+        return candidate.weights == other.weights and rules.is_for_detail(candidate) == rules.is_for_detail(other)
 
-    able = [each for each in candidates if not wanted or can_be_built(each)] or candidates
+    buildable = [
+        candidate for candidate in candidates if not user_model_settings or can_be_built(candidate)
+    ] or candidates
     return [
-        each
-        for each in able
-        if measure_distance(each) == min(measure_distance(other) for other in able if compete(each, other))
+        candidate
+        for candidate in buildable
+        if measure_distance(candidate)
+        == min(measure_distance(other) for other in buildable if compete(candidate, other))
     ]
 
 
 def match_candidates(
     model: ModelSpec, candidates: Sequence[Candidate], trained: Settings, weights: str
 ) -> list[Candidate]:
-    """Return the candidates that build this network.
+    """Return the candidates that build the same network as a trained model.
 
-    If none does, their recipes could ruin it. It then gets the model's own recipe, at a cautious estimate of its cost.
+    If none does, their recipes could ruin it. It then gets the model's default recipe, with the highest cost estimates.
 
     Args:
         model: the architecture.
-        candidates: those for the data's tasks.
-        trained: the network's ``model.…`` settings.
-        weights: the name of those that it once started from.
+        candidates: the candidates for the data's tasks.
+        trained: the trained network's ``model.…`` settings.
+        weights: the name of the pretrained weights that it started from.
     """
-    card = {each.name: each.settings for each in model.card.weights}
+    settings_by_weights = {entry.name: entry.settings for entry in model.card.weights}
     defaults = {**{f"model.{field.name}": field.default for field in fields(resolve(model.config))}, **model.recipe}
 
     def get_settings(candidate: Candidate) -> Settings:
-        return {**card.get(candidate.weights, {}), **candidate.settings}
+        return {**settings_by_weights.get(candidate.weights, {}), **candidate.settings}
 
     def count_differences(settings: Settings) -> int:
         return sum(with_lists(settings[key]) != with_lists(trained[key]) for key in settings.keys() & trained.keys())
 
     def measure_distance(candidate: Candidate) -> tuple[int, int, bool]:
-        own = get_settings(candidate)
-        return count_differences(own), count_differences({**defaults, **own}), candidate.weights != weights
+        settings = get_settings(candidate)
+        return count_differences(settings), count_differences({**defaults, **settings}), candidate.weights != weights
 
     closest = min(candidates, key=measure_distance)
     if not count_differences(get_settings(closest)):
-        return [each for each in candidates if measure_distance(each) == measure_distance(closest)]
-    candidates = [each for each in candidates if not _is_specialised(each)] or candidates
-    cautious = {name: max(getattr(each, name) for each in candidates) for name in ("cost", "memory")}
-    general = max(candidates, key=lambda each: each.cost)
+        return [candidate for candidate in candidates if measure_distance(candidate) == measure_distance(closest)]
+    candidates = [candidate for candidate in candidates if not _is_specialised(candidate)] or candidates
+    max_costs = {name: max(getattr(candidate, name) for candidate in candidates) for name in ("cost", "memory")}
+    most_expensive = max(candidates, key=lambda candidate: candidate.cost)
     summary = f"{model.name} at its full size"
-    return [replace(general, summary=summary, settings={}, if_still={}, weights="", least_steps=100, **cautious)]
+    return [
+        replace(most_expensive, summary=summary, settings={}, if_still={}, weights="", least_steps=100, **max_costs)
+    ]

@@ -1,4 +1,4 @@
-"""What a plan knows of the data."""
+"""Statistics of a data set from which a plan is made, like nnU-Net's data set fingerprint."""
 
 import contextlib
 import itertools
@@ -32,65 +32,65 @@ from medvid_core.models.info import USUAL_FPS
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import has_target, masks_of, task_of
 
-MEASURED = 32
-"""Videos, spread over the data, whose frame size is read and whose lengths stand for all."""
+NUM_SAMPLED_VIDEOS = 32
+"""The number of videos, evenly spread over the data, whose frame size is read and whose lengths represent all."""
 
-MOST_PREPARED = 150
-"""A rehearsal prepares at most so many frames of a video with one label."""
+MAX_PREPARED_FRAMES = 150
+"""A benchmark preprocesses at most this many frames of a video with one label."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Survey:
-    """Properties of the data; lengths, rates and sizes are medians.
+    """Statistics of a data set. Lengths are in frames; lengths, rates and sizes are medians unless stated otherwise.
 
     Attributes:
         outputs: what the model is to predict.
-        level: the finest thing that has a label: ``pixel``, ``frame`` or ``clip``.
-        videos: number of annotated videos, in all parts.
-        patients: their patients, without those who have only model-labelled masks.
-        test: share of them that is tested.
-        val: share that validates, unless the plan changes it.
-        val_fixed: whether the data set or a file of folds names the validation cases.
-        length: frames of a video. Stills with masks do not count if the videos hold most of the frames.
-        video_length: frames of a video that is no still; 0 if there is none.
-        still_share: if there are masks, and both stills and videos, the share of the stills; otherwise 0.
-        mean_length: the mean number of frames, which decides costs.
-        labelled: mean number of labelled frames of a video; its length for labels of whole videos.
+        level: the finest level of the labels: ``pixel``, ``frame`` or ``clip``.
+        videos: the number of annotated videos, in all splits.
+        patients: the number of their patients, without those who have only model-labelled masks.
+        test: the fraction of them in the test split.
+        val: the fraction in the validation split, unless the plan changes it.
+        val_fixed: whether the data set or a file of folds predefines the validation cases.
+        length: the length of a video. Stills with masks do not count if the videos contain most of the frames.
+        video_length: the length of the videos that are not stills; 0 if there are none.
+        still_share: the fraction of stills, if there are masks and both stills and videos; otherwise 0.
+        mean_length: the mean length, which determines costs.
+        labelled: the mean number of labelled frames of a video; its length for video-level labels.
         fps: frames per second; None if unknown.
-        even: whether frames are evenly spaced recordings, not visits, and can be skipped.
+        even: whether frames are evenly spaced in time, unlike visits, so that some can be skipped.
         size: height and width in pixels.
         aspect: width over height, in millimetres where the spacing is known.
-        prepared: whether a preprocessor makes other videos of them first. Lengths and rates are then of those.
-        compressed: whether they are video files, which are decoded from a key frame on.
-        smallest: share of the frame that the smallest class of the masks covers where it is present; None: no masks.
-        counts: examples of each class, if there is one output of exclusive classes; else empty.
-        detail: what the masks demand of a network; None without masks.
-        longest: frames of the longest video; 0 if unknown.
-        long_length: nine in ten videos have no more frames than this; 0 if unknown.
-        lengths: frames of some videos, spread from the shortest to the longest; empty if all have the mean length.
-        training: the cases at which a plan may look; empty if it has no need to.
+        prepared: whether a preprocessor transforms the videos first. Lengths and rates then refer to its output.
+        compressed: whether they are video files, which must be decoded from a key frame on.
+        smallest: the fraction of the frame that the smallest mask class covers where it is present; None: no masks.
+        counts: the number of examples of each class, if there is one output with exclusive classes; else empty.
+        detail: statistics of the masks; None without masks.
+        longest: the length of the longest video; 0 if unknown.
+        long_length: the 90th percentile of the lengths; 0 if unknown.
+        lengths: evenly spaced quantiles of the lengths; empty if all videos have the mean length.
+        training: the cases that the planner may inspect; empty if it has no need to.
         shows_sectors: whether the videos are ultrasound sectors.
         has_colour: whether most videos are in colour.
         has_sided_masks: whether the masks look like those of paired organs, or of one such organ.
         has_other_streams: whether flow, points or other streams must be augmented together with the video.
-        typical: a few cases of about the median length, on which the machine is timed.
-        unlabelled: the number of videos without annotation that are trained on, because the loss learns from them.
+        typical: a few cases of about the median length, on which the machine is benchmarked.
+        unlabelled: the number of videos without annotation that are trained on, because the loss uses them.
         unlabelled_videos: the number of videos without masks, which ``train.unlabelled`` could use.
-        unlabelled_patients: those of their patients who have no labelled video.
-        model_labelled: the part of ``labelled`` that is model-labelled; 0 if nothing else is labelled.
-        segments_s: for classes of frames, the seconds that a brief segment lasts (the first decile), and a usual one.
-        rate: the rate of analysis, to which lengths and ``fps`` then refer; 0 if they are those of the recordings.
-        interval: one in so many recorded frames is analysed.
-        rarest: for classes of frames, the share of the labelled frames that the rarest class has.
-        has_bouts: whether videos are labelled throughout, with a background between the actions.
+        unlabelled_patients: the number of their patients who have no labelled video.
+        model_labelled: how many of the ``labelled`` frames are model-labelled; 0 if nothing else is labelled.
+        segments_s: for per-frame classes, the seconds of a brief segment (the first decile), and of a median one.
+        rate: the analysis frame rate, to which lengths and ``fps`` then refer; 0 if they refer to the recordings.
+        interval: n if every n-th recorded frame is analysed.
+        rarest: for per-frame classes, the fraction of the labelled frames in the rarest class.
+        has_bouts: whether videos are labelled throughout, with a background class between the actions.
         has_lesions: whether some class of the masks is a lesion.
-        anomaly_labels: what is marked as abnormal in training: ``frames``, ``videos`` or ``none``. It is empty unless
-            an anomaly score is the only output.
-        lacks_normal_videos: whether fewer than two training videos are normal, which is too few for a memory.
-        visit_length: for forecasts, the usual number of frames of one visit; otherwise 0.
-        turning_deg: the range of directions in which the figure of the landmarks lies in nine of ten frames.
+        anomaly_labels: the level at which anomalies are labelled in training: ``frames``, ``videos`` or ``none``. It is
+            empty unless an anomaly score is the only output.
+        lacks_normal_videos: whether fewer than two training videos are normal, which is too few for a memory bank.
+        visit_length: for forecasts, the number of frames of one visit; otherwise 0.
+        turning_deg: the range of orientations of the landmarks that covers 90 % of the frames.
         is_cross_validated: whether each video is trained on in some runs, and tested in another.
-        point_gap: the usual distance between the two closest landmarks, in pixels of the recording.
+        point_gap: the distance between the two closest landmarks, in pixels of the recording.
     """
 
     outputs: tuple[OutputSpec, ...]
@@ -142,51 +142,59 @@ class Survey:
 
     @property
     def drawn(self) -> float:
-        """The part of ``labelled`` that people have labelled."""
+        """How many of the ``labelled`` frames are labelled manually."""
         return self.labelled - self.model_labelled
 
 
-def survey(draft: ResolvedConfig, tested: frozenset[str] = frozenset(), folds: int = 0) -> Survey:
-    """Index the data and measure them.
+def survey(draft: ResolvedConfig, test_ids: frozenset[str] = frozenset(), num_folds: int = 0) -> Survey:
+    """Index the data and compute their statistics.
 
     Args:
-        draft: names the data, the model and the split.
-        tested: the ids of the cases whose pictures and masks it must not look at.
-        folds: of a cross-validation; 0 for a single run.
+        draft: the configuration that names the data, the model and the split.
+        test_ids: the ids of the cases whose images and masks must not be inspected.
+        num_folds: the number of folds of a cross-validation; 0 for a single run.
 
     Raises:
         MedvidError: the data cannot be read, or hold nothing that the model predicts.
     """
-    config, index = draft.config, index_data(draft)
+    config = draft.config
+    index = index_data(draft)
     outputs = draft.outputs(index.outputs)
     cases = [case for case in index.cases if has_target(case, *outputs)] or list(index.cases)
     cases.sort(key=lambda case: case.case_id)
-    level = next(each for each in ("pixel", "frame", "clip") if each in {task_of(o).belongs_to for o in outputs})
+    output_levels = {task_of(output).belongs_to for output in outputs}
+    level = next(name for name in ("pixel", "frame", "clip") if name in output_levels)
     if any(output.name in case.points for case in cases for output in outputs):
         level = "pixel"
-    test, val, val_fixed = _shares(cases, draft, folds)
-    seen = [case for case in cases if case.split != "test"] or cases
-    rates = [case.fps for case in seen if case.fps]
-    size, aspect = _shape(seen) or (config.clip.size, 1.0)
-    looks = masks_of(outputs) is not None or any(candidate.inspect for candidate in draft.model.candidates)
-    training = _select_drawn([case for case in seen if case.case_id not in tested]) if looks else ()
+    test, val, val_fixed = _compute_split_fractions(cases, draft, num_folds)
+    non_test_cases = [case for case in cases if case.split != "test"] or cases
+    rates = [case.fps for case in non_test_cases if case.fps]
+    size, aspect = _measure_frame_shape(non_test_cases) or (config.clip.size, 1.0)
+    inspects_videos = masks_of(outputs) is not None or any(candidate.inspect for candidate in draft.model.candidates)
+    training = (
+        _select_manual([case for case in non_test_cases if case.case_id not in test_ids]) if inspects_videos else ()
+    )
     step = getattr(config.preprocess.config, "stride", 1)  # a preprocessor may keep only every n-th frame
-    lengths = sorted(math.ceil(case.frames / step) for case in seen)
+    lengths = sorted(math.ceil(case.frames / step) for case in non_test_cases)
     video_lengths = [length for length in lengths if length > 1]
-    goes_by_videos = masks_of(outputs) is not None and 2 * sum(video_lengths) > sum(lengths)
-    visit_lengths = [case.frames / step / len(past) for case in seen for past in case.history.values() if past]
-    masks, some = masks_of(outputs), (training or seen)[:: math.ceil(2 * len(training or seen) / MEASURED)]
-    appearances = [] if config.prepares_videos else _measure_appearances(some, config.clip)
+    ignores_stills = masks_of(outputs) is not None and 2 * sum(video_lengths) > sum(lengths)
+    visit_lengths = [
+        case.frames / step / len(past) for case in non_test_cases for past in case.history.values() if past
+    ]
+    masks = masks_of(outputs)
+    inspected = training or non_test_cases
+    sample = inspected[:: math.ceil(2 * len(inspected) / NUM_SAMPLED_VIDEOS)]
+    appearances = [] if config.prepares_videos else _measure_appearances(sample, config.clip)
 
     def count_labels(cases: Sequence[Case]) -> float:
         return statistics.fmean(
-            len(c.annotated) if level == "pixel" and c.annotated else c.frames / step for c in cases
+            len(case.annotated) if level == "pixel" and case.annotated else case.frames / step for case in cases
         )
 
-    is_open = masks is not None and config.train.unlabelled is not False and not draft.loss.unlabelled
-    unlabelled_videos, unlabelled_patients = _count_videos_without_masks(draft, index) if is_open else (0, 0)
-    learnt = [case for case in training or seen if folds > 1 or case.split != "val"]
-    anomaly_labels = classify_anomaly_labels(learnt, outputs)
+    may_use_unlabelled = masks is not None and config.train.unlabelled is not False and not draft.loss.unlabelled
+    unlabelled_videos, unlabelled_patients = _count_videos_without_masks(draft, index) if may_use_unlabelled else (0, 0)
+    fitted_cases = [case for case in inspected if num_folds > 1 or case.split != "val"]
+    anomaly_labels = classify_anomaly_labels(fitted_cases, outputs)
     lesions = config.train.lesions
     if masks and lesions is None:
         lesions = find_lesion_classes(masks, index.cases)
@@ -194,48 +202,51 @@ def survey(draft: ResolvedConfig, tested: frozenset[str] = frozenset(), folds: i
         outputs=outputs,
         level=level,
         videos=len(cases),
-        patients=len(set(groups_of(_select_drawn(cases), config.split))),
+        patients=len(set(groups_of(_select_manual(cases), config.split))),
         test=test,
         val=val,
         val_fixed=val_fixed,
-        length=max(1, statistics.median_low(video_lengths if goes_by_videos else lengths)),
+        length=max(1, statistics.median_low(video_lengths if ignores_stills else lengths)),
         video_length=statistics.median_low(video_lengths or [0]),
         still_share=1 - len(video_lengths) / len(lengths) if masks and video_lengths else 0.0,
         mean_length=statistics.fmean(case.frames for case in cases) / step,
-        labelled=count_labels(seen),
+        labelled=count_labels(non_test_cases),
         fps=statistics.median(rates) / step if rates else None,
-        even=not any(case.history for case in seen),
+        even=not any(case.history for case in non_test_cases),
         visit_length=math.ceil(statistics.median(visit_lengths or [0])),
         size=size,
         aspect=aspect,
         prepared=config.prepares_videos,
-        compressed=seen[0].streams["video"].reader == "video",
-        smallest=_smallest(training or seen, outputs),
-        counts=_counts(seen, outputs),
+        compressed=non_test_cases[0].streams["video"].reader == "video",
+        smallest=_measure_smallest_class(inspected, outputs),
+        counts=_count_class_examples(non_test_cases, outputs),
         detail=measure_detail(training, size) if masks_of(outputs) else None,
         longest=lengths[-1],
         long_length=lengths[math.ceil(0.9 * len(lengths)) - 1],
-        lengths=tuple(lengths[len(lengths) * (2 * number + 1) // (2 * MEASURED)] for number in range(MEASURED)),
+        lengths=tuple(
+            lengths[len(lengths) * (2 * position + 1) // (2 * NUM_SAMPLED_VIDEOS)]
+            for position in range(NUM_SAMPLED_VIDEOS)
+        ),
         training=training,
         shows_sectors=find_sector_direction(appearances) is not None,
-        has_colour=sum(not each.is_grey for each in appearances) > len(appearances) / 2,
-        has_sided_masks=masks is not None and survey_anatomy(some, masks).is_sided,
+        has_colour=sum(not appearance.is_grey for appearance in appearances) > len(appearances) / 2,
+        has_sided_masks=masks is not None and survey_anatomy(sample, masks).is_sided,
         has_other_streams=config.prepares_videos
-        or any(case.points or case.streams.keys() - {"video", "mask", "fan"} for case in seen),
-        typical=_select_typical(training or seen, draft, step if config.prepares_videos and level == "clip" else 0),
+        or any(case.points or case.streams.keys() - {"video", "mask", "fan"} for case in non_test_cases),
+        typical=_select_typical(inspected, draft, step if config.prepares_videos and level == "clip" else 0),
         unlabelled=_count_unlabelled(index, cases, 1 - test - val) if draft.loss.unlabelled else 0,
         unlabelled_videos=unlabelled_videos,
         unlabelled_patients=unlabelled_patients,
-        model_labelled=count_labels(seen) - count_labels(_select_drawn(seen)),
-        segments_s=_summarise_segments(training or seen, outputs) if level == "frame" else (),
-        rarest=min((_measure_rarest(training or seen, each) for each in outputs if has_segments(each)), default=1.0),
+        model_labelled=count_labels(non_test_cases) - count_labels(_select_manual(non_test_cases)),
+        segments_s=_summarise_segments(inspected, outputs) if level == "frame" else (),
+        rarest=min((_measure_rarest(inspected, output) for output in outputs if has_segments(output)), default=1.0),
         anomaly_labels=anomaly_labels,
         has_lesions=bool(lesions),
-        lacks_normal_videos=bool(anomaly_labels) and len(select_normal_cases(learnt, outputs[0])) < 2,
-        is_cross_validated=folds > 1,
-        turning_deg=max(measure_turning(some, output) for output in outputs),
-        point_gap=min(measure_point_gap(some, output) for output in outputs),
-        has_bouts=any(_has_bouts(case, each) for each in filter(has_segments, outputs) for case in some),
+        lacks_normal_videos=bool(anomaly_labels) and len(select_normal_cases(fitted_cases, outputs[0])) < 2,
+        is_cross_validated=num_folds > 1,
+        turning_deg=max(measure_turning(sample, output) for output in outputs),
+        point_gap=min(measure_point_gap(sample, output) for output in outputs),
+        has_bouts=any(_has_bouts(case, output) for output in filter(has_segments, outputs) for case in sample),
     )
 
 
@@ -243,13 +254,14 @@ def _summarise_segments(cases: Sequence[Case], outputs: Sequence[OutputSpec]) ->
     """Return `Survey.segments_s`; empty unless some video changes its class. A rare, brief class counts as brief."""
     if not all(task_of(output).exclusive for output in outputs if task_of(output).belongs_to == "frame"):
         return ()  # the next anomaly may be briefer than any that was labelled
-    durations_s, has_changes = defaultdict(list), False
+    durations_s = defaultdict(list)
+    has_changes = False
     for case, output in itertools.product(cases, outputs):
         labels = np.array(case.frame_targets.get(output.name, ()), float)
         classes, lengths = measure_segments(np.nan_to_num(labels, nan=-1).astype(int))
         has_changes |= len(classes) > 1
-        for number, frames in zip(classes, lengths, strict=True):
-            durations_s[output.name, number].append(frames / (case.fps or USUAL_FPS))
+        for class_index, frames in zip(classes, lengths, strict=True):
+            durations_s[output.name, class_index].append(frames / (case.fps or USUAL_FPS))
     if not has_changes:
         return ()
     brief_s, usual_s = np.quantile(np.concatenate(list(durations_s.values())), (0.1, 0.5))
@@ -265,61 +277,68 @@ def _has_bouts(case: Case, output: OutputSpec) -> bool:
     return find_background(output.classes) >= 0 and not np.isnan(case.frame_targets.get(output.name, math.nan)).any()
 
 
-def _select_drawn(cases: Sequence[Case]) -> Sequence[Case]:
+def _select_manual(cases: Sequence[Case]) -> Sequence[Case]:
     """Return the cases without their model-labelled masks, unless nothing else is labelled."""
     return [case.drop_model_labels() for case in cases if not case.only_model_labelled] or cases
 
 
 def _count_videos_without_masks(draft: ResolvedConfig, index: Index) -> tuple[int, int]:
     """Return how many videos without masks the data set does not hold out, and how many further patients they show."""
-    found = index_unlabelled(draft, index)
+    all_videos = index_unlabelled(draft, index)
     outputs = draft.outputs(index.outputs)
-    videos = [case for case in found.cases if not has_target(case, *outputs)]
-    videos = [case for case in (*videos, *found.unlabelled) if case.split in (None, "train")]
-    labelled = {case.group_id for case in found.cases if case.mask_count}
+    videos = [case for case in all_videos.cases if not has_target(case, *outputs)]
+    videos = [case for case in (*videos, *all_videos.unlabelled) if case.split in (None, "train")]
+    labelled = {case.group_id for case in all_videos.cases if case.mask_count}
     return len(videos), len({case.group_id for case in videos} - labelled)
 
 
-def _count_unlabelled(index: Index, labelled: Sequence[Case], training_share: float) -> int:
+def _count_unlabelled(index: Index, labelled: Sequence[Case], training_fraction: float) -> int:
     """Return about how many videos without annotation are trained on: those of held-out patients are not."""
     patients = {case.group_id for case in labelled}
     of_other_patients = sum(case.group_id not in patients for case in index.unlabelled)
-    divided = len(index.cases) - len(labelled) + len(index.unlabelled) - of_other_patients
-    return of_other_patients + round(training_share * divided)
+    num_to_split = len(index.cases) - len(labelled) + len(index.unlabelled) - of_other_patients
+    return of_other_patients + round(training_fraction * num_to_split)
 
 
 def _select_typical(cases: Sequence[Case], draft: ResolvedConfig, step: int) -> list[Case]:
     """Return up to four cases of about the median length. With a preprocessor's ``step``, long ones are cut short."""
     cases = [case for case in cases if draft.config.study.takes(case.view)] or cases
-    length, some = statistics.median_low(case.frames for case in cases), cases[:: math.ceil(2 * len(cases) / MEASURED)]
-    typical, most = sorted(some, key=lambda case: abs(case.frames - length))[:4], step * MOST_PREPARED
-    return [replace(c, frames=most, times_s=c.times_s[:most]) if 0 < most < c.frames else c for c in typical]
+    median_length = statistics.median_low(case.frames for case in cases)
+    sample = cases[:: math.ceil(2 * len(cases) / NUM_SAMPLED_VIDEOS)]
+    typical = sorted(sample, key=lambda case: abs(case.frames - median_length))[:4]
+    max_frames = step * MAX_PREPARED_FRAMES
+    return [
+        replace(case, frames=max_frames, times_s=case.times_s[:max_frames]) if 0 < max_frames < case.frames else case
+        for case in typical
+    ]
 
 
 def _measure_appearances(cases: Sequence[Case], clip: ClipConfig) -> list[Appearance]:
-    looks = []
+    appearances = []
     for case in cases:
-        with contextlib.suppress(DataError):  # training names the damaged ones
-            looks.append(measure_video(case, range(0, min(4, case.frames), 3), clip))
-    return looks
+        with contextlib.suppress(DataError):  # damaged files are reported during training
+            appearances.append(measure_video(case, range(0, min(4, case.frames), 3), clip))
+    return appearances
 
 
-def _shares(cases: Sequence[Case], draft: ResolvedConfig, folds: int) -> tuple[float, float, bool]:
-    """Return the shares of test and validation cases, and whether the latter are given."""
+def _compute_split_fractions(cases: Sequence[Case], draft: ResolvedConfig, num_folds: int) -> tuple[float, float, bool]:
+    """Return the fractions of test and validation cases, and whether the validation cases are predefined."""
     split = draft.config.split
     if not fixes_parts(cases):
-        return 1 / folds if folds > 1 else split.test, split.val, bool(split.file)
-    test, val = (sum(case.split == part for case in cases) / len(cases) for part in ("test", "val"))
-    if folds > 1:
-        return test + (1 - test) / folds, split.val * (1 - test), bool(split.file)
+        return 1 / num_folds if num_folds > 1 else split.test, split.val, bool(split.file)
+    test = sum(case.split == "test" for case in cases) / len(cases)
+    val = sum(case.split == "val" for case in cases) / len(cases)
+    if num_folds > 1:
+        return test + (1 - test) / num_folds, split.val * (1 - test), bool(split.file)
     return test, val or split.val * (1 - test), bool(val or split.file)
 
 
-def _shape(cases: Sequence[Case]) -> tuple[tuple[int, int], float] | None:
+def _measure_frame_shape(cases: Sequence[Case]) -> tuple[tuple[int, int], float] | None:
     """Return the median size and aspect ratio of the frames; None if no video can be read."""
-    sizes, aspects = [], []
-    for case in cases[:: math.ceil(len(cases) / MEASURED)]:
-        with contextlib.suppress(DataError):  # training names the damaged ones
+    sizes = []
+    aspects = []
+    for case in cases[:: math.ceil(len(cases) / NUM_SAMPLED_VIDEOS)]:
+        with contextlib.suppress(DataError):  # damaged files are reported during training
             height, width = frame_size(case)
             rows, columns = case.spacing or (1.0, 1.0)
             sizes.append((height, width))
@@ -330,17 +349,22 @@ def _shape(cases: Sequence[Case]) -> tuple[tuple[int, int], float] | None:
     return (height, width), statistics.median(aspects)
 
 
-def _smallest(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> float | None:
+def _measure_smallest_class(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> float | None:
     if masks_of(outputs) is None:
         return None
     contents = [content for content in scan_contents(cases, outputs).values() if content.shares]
-    shares, presence = (np.array([getattr(each, name) for each in contents]) for name in ("shares", "presence"))
-    areas = [np.median(a[p > 0] / p[p > 0]) for a, p in zip(shares.T, presence.T, strict=True) if p.any()]
+    pixel_fractions = np.array([content.shares for content in contents])  # [cases, classes]
+    frame_fractions = np.array([content.presence for content in contents])
+    areas = [
+        np.median(pixels[frames > 0] / frames[frames > 0])
+        for pixels, frames in zip(pixel_fractions.T, frame_fractions.T, strict=True)
+        if frames.any()
+    ]
     return float(min(areas)) if areas else None
 
 
-def _counts(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> tuple[int, ...]:
+def _count_class_examples(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> tuple[int, ...]:
     if len(outputs) != 1 or outputs[0].task not in ("classification", "frame_classification"):
         return ()
-    known = task_of(outputs[0]).known_values(cases, outputs[0]).ravel()
-    return tuple(np.bincount(known[~np.isnan(known)].astype(int), minlength=len(outputs[0].classes)).tolist())
+    labels = task_of(outputs[0]).known_values(cases, outputs[0]).ravel()
+    return tuple(np.bincount(labels[~np.isnan(labels)].astype(int), minlength=len(outputs[0].classes)).tolist())

@@ -1,18 +1,19 @@
-"""Estimate the time and the memory that training and scoring need, and choose the size of a batch.
+"""The cost model: estimate the time and memory of training and scoring, and choose the batch size.
 
-All estimates follow from `Workload.declared_costs`. The timings of the machine correct each of these costs.
+All estimates follow from `Workload.declared_costs`, each of which is corrected by the machine's benchmark timings.
+Times "of one core" refer to the reference core; see `Machine.slowness`.
 """
 
 import math
 from dataclasses import dataclass
 from functools import cached_property
 
-from medvid.planning.layout import Layout
-from medvid.planning.machine import Timing, correct_cost, find_bf16_gain, find_nearest
-from medvid.planning.survey import MOST_PREPARED
+from medvid.planning.layout import ClipLayout
+from medvid.planning.machine import Timing, correct_cost, find_bf16_speedup, find_nearest_timing
+from medvid.planning.survey import MAX_PREPARED_FRAMES
 
-FORWARD = 0.33
-"""Share of a training step's cost that is the forward pass."""
+FORWARD_FRACTION = 0.33
+"""The forward pass's fraction of the cost of a training step."""
 
 FRAME_S = 0.002
 """Seconds of one core to open a frame."""
@@ -23,8 +24,8 @@ AUGMENT_S = 0.03
 SCORE_S = 0.1
 FURTHER_METRICS_S = 0.3  # only the test gets these slow metrics
 
-KEY_FRAME = 30
-"""The number of frames that are decoded to seek a random place in a compressed video."""
+KEY_FRAME_INTERVAL = 30
+"""The number of frames that are decoded to seek to a random position in a compressed video."""
 
 PREPARE_S = 0.007
 """Seconds of one core for a preprocessor to make one frame, with its optical flow."""
@@ -32,17 +33,23 @@ PREPARE_S = 0.007
 CLIP_S = 0.003
 """Seconds of one core to take a small clip from the cache of decoded frames."""
 
-PATCH_S, CACHED_S = 0.004, 0.004
-"""Seconds of one core to cut and augment the patch of a clip; and per million pixels to read its cached frames."""
+PATCH_S = 0.004
+"""Seconds of one core to crop and augment the patch of a clip."""
+
+CACHED_S = 0.004
+"""Seconds of one core to read a million pixels of cached frames."""
 
 _BOOKKEEPING_S = 0.002
 """The seconds in which one core logs a step."""
 
 _RUN_SLOWDOWN = 1.05
-"""A step of a run takes about this many times as long as one of a rehearsal, which neither logs nor loads."""
+"""A step of a run takes about this many times as long as one of a benchmark, which neither logs nor loads."""
 
-_OVERHEAD_S, _MOST_OVERHEAD = 0.005, 0.9
-"""A GPU's usual overhead in a micro-batch, and the largest share of a timed one that counts as overhead."""
+_OVERHEAD_S = 0.005
+"""A GPU's typical fixed time per micro-batch."""
+
+_MAX_OVERHEAD_FRACTION = 0.9
+"""The largest fraction of a timed micro-batch that counts as such overhead."""
 
 FRAMES_PER_BATCH = 512
 """A batch of whole videos has about this many frames."""
@@ -53,40 +60,44 @@ _LABELLED_FRAMES_PER_BATCH = {"cpu": 4, "gpu": 32}
 PATCHES_PER_BATCH = {"cpu": 12, "gpu": 32}
 """A patch shows little of its video. With fewer in a batch, the statistics of batch normalisation vary too much."""
 
-USABLE_MEMORY, FIXED_GB = 0.7, 1.5
-"""The share of a device's memory that a step may fill, and what libraries, weights and the optimiser take of that."""
+USABLE_MEMORY_FRACTION = 0.7
+"""The fraction of a device's memory that a step may fill."""
+
+FIXED_GB = 1.5
+"""The memory that libraries, weights and the optimiser take, whatever the batch size."""
 
 _LIBRARIES_GB = 1.0
 """The part of `FIXED_GB` that does not depend on the network."""
 
 WARM_UP = 0.25
-"""For this share of the steps, the network sees labelled clips alone. Then half of the clips are unlabelled."""
+"""For this fraction of the steps, the network sees only labelled clips. Then half of the clips are unlabelled."""
 
 REPEATS = 4
-"""An unlabelled clip is drawn about this often. The number of clips to decode thus depends only on the steps."""
+"""An unlabelled clip is sampled about this often. The number of clips to decode thus depends only on the steps."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Workload(Layout):
-    """The work that a layout of clips means for a machine.
+class Workload(ClipLayout):
+    """A clip layout with its time and memory costs on a machine.
 
     Attributes:
-        batch_factor: a GPU's batch has this many times its usual clips.
+        batch_factor: the factor on a GPU's default batch size.
     """
 
     batch_factor: float = 1.0
 
     @cached_property
     def declared_costs(self) -> dict[str, float]:
-        """The first guess of what a rehearsal measures; see `measuring.Timer`."""
-        candidate, machine = self.candidate, self.machine
+        """The estimates of the costs before any benchmark; `benchmarking.Timer` lists their names."""
+        candidate = self.candidate
+        machine = self.machine
         device_slowness = machine.processes / machine.speed * (machine.slowness if machine.device == "cpu" else 1)
         frame_megapixels = math.prod(self.size) / 1e6
         training_megapixels = self.training_pixels / 1e6
-        teaching = FORWARD / 2 if self.has_teacher else 0.0  # the teacher sees half of the clips
+        teaching = FORWARD_FRACTION / 2 if self.has_teacher else 0.0  # the teacher sees half of the clips
         costs = {
             "training_s": device_slowness * candidate.cost * (1 + teaching) * training_megapixels,
-            "forward_s": device_slowness * candidate.cost * FORWARD * self.scoring_megapixels,
+            "forward_s": device_slowness * candidate.cost * FORWARD_FRACTION * self.scoring_megapixels,
             "encoding_s": device_slowness * candidate.encoder_cost * frame_megapixels,
             "loading_s": machine.slowness * self._declared_loading_s,
             "reading_s": machine.slowness * self._declared_reading_s,
@@ -116,27 +127,33 @@ class Workload(Layout):
         """The seconds to read a window from the files. A compressed video is opened once, and decodes the gaps too."""
         if not self.data.compressed:
             return self.frames * (FRAME_S + self._frame_decoding_s)
-        decoded_per_frame = self.stride * min(self.data.interval, KEY_FRAME)  # over a wider gap, the decoder seeks
+        decoded_per_frame = self.stride * min(
+            self.data.interval, KEY_FRAME_INTERVAL
+        )  # over a wider gap, the decoder seeks
         return self.frames * (FRAME_S / 4 + self._frame_decoding_s * decoded_per_frame)
 
     @cached_property
     def _costs(self) -> dict[str, float]:
-        timings, network = self.machine.valid_timings, self.candidate.summary
+        """The declared costs, corrected by the benchmark timings."""
+        timings = self.machine.valid_timings
+        network = self.candidate.summary
         return {name: correct_cost(timings, network, name, cost) for name, cost in self.declared_costs.items()}
 
     def _find_timing(self, name: str) -> Timing | None:
         """Return the timing that corrects a cost; None if that has not been measured."""
-        return find_nearest(self.machine.valid_timings, self.candidate.summary, name, self.declared_costs.get(name, 0))
+        return find_nearest_timing(
+            self.machine.valid_timings, self.candidate.summary, name, self.declared_costs.get(name, 0)
+        )
 
     @cached_property
     def _overhead(self) -> tuple[float, float]:
-        """The seconds of a micro-batch that do not grow with its pixels, and their share of the timed one."""
+        """The seconds of a micro-batch that do not grow with its pixels, and their fraction of the timed one."""
         timing = self._find_timing("training_s")
         if timing is None:
             return 0.0, 0.0
         timed_s = timing.clips * timing.measured["training_s"]
-        share = min(_MOST_OVERHEAD, timing.measured.get("overhead_s", 0.0) / timed_s)
-        return share * timed_s, share
+        fraction = min(_MAX_OVERHEAD_FRACTION, timing.measured.get("overhead_s", 0.0) / timed_s)
+        return fraction * timed_s, fraction
 
     @property
     def overhead_s(self) -> float:
@@ -144,21 +161,21 @@ class Workload(Layout):
         return self._overhead[0]
 
     @cached_property
-    def training_gain(self) -> float:
-        """How many times as fast the plan makes the network's steps on a CPU, by taking bfloat16."""
-        return 1.0 if "train.precision" in self.fixed else self._find_gain("training")
+    def training_speedup(self) -> float:
+        """The speed-up of training steps on a CPU from the plan's use of bfloat16; 1 if it is not used."""
+        return 1.0 if "train.precision" in self.fixed else self._find_speedup("training")
 
     @cached_property
     def encoding_gain(self) -> float:
-        """The same for the features of training videos. A cross-validation would need each in both precisions."""
-        is_refused = "no" in (self.fixed.get("train.precision"), self.fixed.get("train.feature_precision"))
-        if is_refused or self.data.is_cross_validated:
+        """The speed-up of encoding training videos in bfloat16. A cross-validation would need both precisions."""
+        is_disabled = "no" in (self.fixed.get("train.precision"), self.fixed.get("train.feature_precision"))
+        if is_disabled or self.data.is_cross_validated:
             return 1.0
-        return self._find_gain("encoding") if self.candidate.encoder_cost else 1.0
+        return self._find_speedup("encoding") if self.candidate.encoder_cost else 1.0
 
-    def _find_gain(self, work: str) -> float:
+    def _find_speedup(self, work: str) -> float:
         timings = self.machine.valid_timings if self.machine.bf16 else ()
-        return find_bf16_gain(timings, self.candidate.summary, work, self.declared_costs[f"{work}_s"])
+        return find_bf16_speedup(timings, self.candidate.summary, work, self.declared_costs[f"{work}_s"])
 
     @property
     def _needs_pixels(self) -> bool:
@@ -177,17 +194,19 @@ class Workload(Layout):
     @cached_property
     def batch_size(self) -> int:
         """The number of clips in a step. It can be divided evenly among the processes and their micro-batches."""
-        micro_batches = self.machine.processes * self._given("train.accumulate", 1)
-        wanted = max(self._choose_usual_batch("cpu"), self.batch_factor * self._choose_usual_batch(self.machine.kind))
-        clips = max(self._fewest_clips, math.ceil(wanted / micro_batches))
+        micro_batches = self.machine.processes * self._get_fixed_count("train.accumulate", 1)
+        target_size = max(
+            self._choose_default_batch("cpu"), self.batch_factor * self._choose_default_batch(self.machine.kind)
+        )
+        clips = max(self._min_micro_batch, math.ceil(target_size / micro_batches))
         if not self._can_hold(clips):
-            clips += clips % self._fewest_clips  # so that it can be divided into pairs
-        return self._given("train.batch_size", micro_batches * clips)
+            clips += clips % self._min_micro_batch  # so that it can be divided into pairs
+        return self._get_fixed_count("train.batch_size", micro_batches * clips)
 
-    def _choose_usual_batch(self, device: str) -> int:
-        """Return the clips of a step, whatever the memory. A CPU gains more from many steps than from large ones."""
-        if isinstance(own := self.candidate.settings.get("train.batch_size"), int):
-            return own
+    def _choose_default_batch(self, device: str) -> int:
+        """Return the default batch size, ignoring memory. A CPU gains more from many steps than from large ones."""
+        if isinstance(candidate_size := self.candidate.settings.get("train.batch_size"), int):
+            return candidate_size
         if self.reads_whole_videos:
             return min(16, max(4, FRAMES_PER_BATCH // self.frames))
         if self.data.level == "clip" or (self.data.level == "frame" and not self.frozen):
@@ -202,15 +221,15 @@ class Workload(Layout):
         return max(2, round(frames / self.frames))
 
     @property
-    def _fewest_clips(self) -> int:
-        """The smallest micro-batch. On a single clip, batch normalisation would remove what sets that clip apart.
+    def _min_micro_batch(self) -> int:
+        """The smallest micro-batch. On a single clip, batch normalisation would remove what distinguishes that clip.
 
-        Our own networks for whole clips at full resolution do without it, as they have no smaller size.
+        Our own full-resolution networks use no batch normalisation, since they cannot fall back on a smaller size.
         """
         return 2 if self.candidate.sides or self.fixed.get("train.method") else 1
 
     def estimate_memory_gb(self, accumulate: int) -> float:
-        """Return the memory of a process that divides its share of the batch into so many micro-batches."""
+        """Return the memory of a process that divides its part of the batch into ``accumulate`` micro-batches."""
         return self._estimate_gb_for_clips(self.batch_size / (self.machine.processes * accumulate))
 
     def _estimate_gb_for_clips(self, clips: float) -> float:
@@ -218,15 +237,17 @@ class Workload(Layout):
 
     def _can_hold(self, clips: float) -> bool:
         """Whether a micro-batch of so many clips fits into the device's memory."""
-        return self._estimate_gb_for_clips(clips) <= USABLE_MEMORY * self.machine.memory_gb
+        return self._estimate_gb_for_clips(clips) <= USABLE_MEMORY_FRACTION * self.machine.memory_gb
 
     @cached_property
     def accumulate(self) -> int:
-        """The fewest micro-batches that fit into the device's memory; the most that are allowed if none do."""
+        """The gradient accumulation steps: the fewest that fit into memory, or else the most that are allowed."""
         clips = self.batch_size / self.machine.processes
-        divisors = [count for count in range(1, int(clips) // self._fewest_clips + 1) if int(clips) % count == 0] or [1]
+        divisors = [
+            count for count in range(1, int(clips) // self._min_micro_batch + 1) if int(clips) % count == 0
+        ] or [1]
         fitting = (count for count in divisors if self._can_hold(clips / count))
-        return self._given("train.accumulate", next(fitting, divisors[-1]))
+        return self._get_fixed_count("train.accumulate", next(fitting, divisors[-1]))
 
     @property
     def clips_at_once(self) -> int:
@@ -248,9 +269,11 @@ class Workload(Layout):
             clips_per_video = self._count_fixed_clips()
         else:
             clips_per_video = self._count_random_clips()
-        if most := self._given("clip.max_numerosity", 0):
-            clips_per_video = min(clips_per_video, most * self.data.patients / self.data.videos)
-        clips_per_video = min(clips_per_video, self._given("train.max_clips_per_case", math.ceil(clips_per_video)))
+        if max_per_patient := self._get_fixed_count("clip.max_numerosity", 0):
+            clips_per_video = min(clips_per_video, max_per_patient * self.data.patients / self.data.videos)
+        clips_per_video = min(
+            clips_per_video, self._get_fixed_count("train.max_clips_per_case", math.ceil(clips_per_video))
+        )
         return math.ceil(self.training_videos * clips_per_video / self.batch_size)
 
     @property
@@ -290,74 +313,76 @@ class Workload(Layout):
         """The seconds in which one loader provides a clip. It must decode those that the cache of frames lacks."""
         if not self._needs_pixels:
             return self._costs["loading_s"]
-        frames_decoded_to_seek = min(KEY_FRAME, self.data.length // 2) if self.data.compressed else 0
+        frames_decoded_to_seek = min(KEY_FRAME_INTERVAL, self.data.length // 2) if self.data.compressed else 0
         seeking_s = frames_decoded_to_seek * self._frame_decoding_s * self.machine.slowness
-        unlabelled_share = (1 - WARM_UP) / 2 if self.has_teacher else 0.0
-        uncached_share = unlabelled_share / REPEATS if self._decoding_s else 1
-        return self._costs["loading_s"] + uncached_share * (self._costs["reading_s"] + seeking_s)
+        unlabelled_fraction = (1 - WARM_UP) / 2 if self.has_teacher else 0.0
+        uncached_fraction = unlabelled_fraction / REPEATS if self._decoding_s else 1
+        return self._costs["loading_s"] + uncached_fraction * (self._costs["reading_s"] + seeking_s)
 
     @cached_property
     def step_s(self) -> float:
         """The seconds of a training step. A GPU computes while workers load the next clips."""
         machine = self.machine
-        computing_s = self._costs["training_s"] / self.training_gain / machine.processes
+        computing_s = self._costs["training_s"] / self.training_speedup / machine.processes
         loading_s = self._clip_loading_s / self._loaders
         slowdown = _RUN_SLOWDOWN if machine.timings else 1
         logging_s = _BOOKKEEPING_S * machine.slowness
         if machine.device == "cpu":
             return self.batch_size * (computing_s + loading_s) * slowdown + logging_s
-        overhead_s, overhead_share = self._overhead
-        device_s = self.batch_size * computing_s * (1 - overhead_share) + self.accumulate * overhead_s
+        overhead_s, overhead_fraction = self._overhead
+        device_s = self.batch_size * computing_s * (1 - overhead_fraction) + self.accumulate * overhead_s
         if self.frozen:
             return (device_s + self.batch_size * loading_s) * slowdown + logging_s
         return max(device_s, self.batch_size * loading_s, logging_s) * slowdown
 
     @property
     def rehearsal_s(self) -> float:
-        """The seconds of the shortest rehearsal: it builds the network, and does each kind of work a few times."""
-        length = min(self.data.length, MOST_PREPARED) if self.data.level == "clip" else self.data.length
+        """The seconds of the shortest benchmark: it builds the network, and does each kind of work a few times."""
+        length = min(self.data.length, MAX_PREPARED_FRAMES) if self.data.level == "clip" else self.data.length
         preparing = len(self.data.typical) * length * self._costs["preparing_s"]
         building = self.machine.slowness * (2 if self.candidate.encoder_cost else 1)
         computing = 3 * self.step_s + 2 * self._costs["forward_s"] + 4 * self._costs["encoding_s"]
         return building + preparing + computing * (1.5 if self.machine.bf16 and self.machine.device == "cpu" else 1)
 
-    def _scoring_s(self, share: float, part: str = "test") -> float:
-        """Return the seconds to score a share of all videos once, as those of a part are scored."""
+    def _estimate_pass_s(self, fraction: float, split: str = "test") -> float:
+        """Return the seconds to score a fraction of all videos once, with the windows of a split."""
         if self._find_timing("scoring_s"):
-            return self._count_frames(share) * self._costs["scoring_s"]
+            return self._count_frames(fraction) * self._costs["scoring_s"]
         window_s = self._costs["forward_s"] + self._costs["reading_s" if self._needs_pixels else "loading_s"]
-        windows_s = share * self.data.videos * self._mean_windows[part] * window_s / self.machine.processes
-        return windows_s + self._estimate_metrics_s(share, SCORE_S)
+        windows_s = fraction * self.data.videos * self._mean_windows[split] * window_s / self.machine.processes
+        return windows_s + self._estimate_metrics_s(fraction, SCORE_S)
 
-    def _estimate_further_metrics_s(self, share: float) -> float:
-        """Return the seconds for the slow metrics, which only the test gets, of a share of all videos."""
+    def _estimate_further_metrics_s(self, fraction: float) -> float:
+        """Return the seconds for the slow metrics, which only the test computes, on a fraction of all videos."""
         if self._find_timing("testing_s"):
-            return self._count_frames(share) * max(0.0, self._costs["testing_s"] - self._costs["scoring_s"])
-        return self._estimate_metrics_s(share, FURTHER_METRICS_S)
+            return self._count_frames(fraction) * max(0.0, self._costs["testing_s"] - self._costs["scoring_s"])
+        return self._estimate_metrics_s(fraction, FURTHER_METRICS_S)
 
-    def _count_frames(self, share: float) -> float:
-        """Return the frames that one process gets of a share of all videos."""
-        return share * self.data.videos * self.data.mean_length / self.machine.processes
+    def _count_frames(self, fraction: float) -> float:
+        """Return the number of frames per process in a fraction of all videos."""
+        return fraction * self.data.videos * self.data.mean_length / self.machine.processes
 
-    def _estimate_metrics_s(self, share: float, megapixel_s: float) -> float:
-        """Return the seconds for the metrics of a share of all videos. Only those of masks take any time."""
+    def _estimate_metrics_s(self, fraction: float, megapixel_s: float) -> float:
+        """Return the seconds for the metrics on a fraction of all videos. Only those of masks take any time."""
         if self.data.level != "pixel":
             return 0.0
-        megapixels = share * self.data.videos * self.data.labelled * math.prod(self.data.size) / 1e6
+        megapixels = fraction * self.data.videos * self.data.labelled * math.prod(self.data.size) / 1e6
         return megapixels * megapixel_s * self.machine.slowness / self.machine.processes
 
     @property
     def encoding_s(self) -> float:
         """The seconds to fill the cache of features. Of the training videos, only windows with a label are encoded."""
-        return sum(map(self._estimate_encoding_s, self.read_shares))
+        return sum(map(self._estimate_encoding_s, self.read_fractions))
 
-    def _estimate_encoding_s(self, part: str) -> float:
+    def _estimate_encoding_s(self, split: str) -> float:
         if not self.candidate.encoder_cost:
             return 0.0
-        windows = self._mean_windows[part]
+        windows = self._mean_windows[split]
         encoder_s = self._encoder_s
-        if part == "train":
-            windows = self.count_encoded_clips(self._given("train.max_clips_per_case", 0))
+        if split == "train":
+            windows = self.count_encoded_clips(self._get_fixed_count("train.max_clips_per_case", 0))
             encoder_s /= self.encoding_gain
         reading_s = self.encoder_reading_s
-        return self.read_shares[part] * self.data.videos * windows * (encoder_s + reading_s) / self.machine.processes
+        return (
+            self.read_fractions[split] * self.data.videos * windows * (encoder_s + reading_s) / self.machine.processes
+        )

@@ -170,8 +170,8 @@ def test_a_model_that_needs_weights_and_has_no_candidates_refuses_auto(refused):
 def test_a_cross_validation_keeps_its_plan_on_another_machine(medvid, vtus, served, monkeypatch, tmp_path):
     words = ("cv", "--model", "unet", "--data", vtus(), *QUICK, "--folds", "2", "--out", tmp_path / "cv")
     medvid(*words, "--max-folds", "1", "--resamples", "100")
-    monkeypatch.setattr("medvid.planning.machine.SCALING", 0.0)
-    monkeypatch.setattr("medvid.planning.machine.MINUTES", {"cpu": 1.0, "mps": 1.0, "cuda": 1.0})
+    monkeypatch.setattr("medvid.planning.machine.CORE_SCALING_EXPONENT", 0.0)
+    monkeypatch.setattr("medvid.planning.machine.DEFAULT_MINUTES", {"cpu": 1.0, "mps": 1.0, "cuda": 1.0})
     medvid(*words, "--resamples", "100")
     first, second = (
         json.loads((tmp_path / "cv" / fold / "run.json").read_text("utf-8")) for fold in ("fold0", "fold1")

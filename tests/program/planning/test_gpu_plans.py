@@ -167,7 +167,7 @@ def test_the_network_that_stands_in_for_lacking_weights_is_timed(monkeypatch, tm
         return PlanAndWeights()
 
     card = Machine(device="cuda", processes=1, cores=8, minutes=120)
-    monkeypatch.setattr(Machine, "of", lambda *_: card)
+    monkeypatch.setattr(Machine, "detect", lambda *_: card)
     monkeypatch.setattr("medvid.planning.planner.survey", lambda *_: HEARTS)
     monkeypatch.setattr(measuring, "probe_load", lambda device: {"host_s": 0.004, "device_s": 1.0})
     monkeypatch.setattr(rehearsal, "rehearse", rehearse)
@@ -187,7 +187,7 @@ def test_only_a_long_run_pays_for_the_tuner(monkeypatch, minutes, given, tunes):
     properties = type("Properties", (), {"total_memory": 8e9, "major": 8})
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: True)
-    machine = Machine.of(type("Accelerator", (), {"device": torch.device("cuda"), "num_processes": 1}), minutes)
+    machine = Machine.detect(type("Accelerator", (), {"device": torch.device("cuda"), "num_processes": 1}), minutes)
     request = PlanRequest(draft=compose(plugins.registry(), "unet", "echo-phantom", plan=Plan()), given=given)
     plan = make_plan(request, list_suitable(request, HEARTS), HEARTS, machine)
     assert read_settings(plan).get("train.cudnn_benchmark", False) == tunes
@@ -198,7 +198,7 @@ def test_by_default_a_gpu_gets_only_what_its_trials_vouch_for(monkeypatch):
     properties = type("Properties", (), {"total_memory": 8e9, "major": 7})
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: False)
-    machine = Machine.of(type("Accelerator", (), {"device": torch.device("cuda"), "num_processes": 1}), None)
+    machine = Machine.detect(type("Accelerator", (), {"device": torch.device("cuda"), "num_processes": 1}), None)
     assert (machine.is_experimental, machine.precision, machine.tunes_cudnn) == (False, "no", False)
     plan = Card(is_experimental=False).plan(120, model="vivim", data=replace(HEARTS, has_lesions=True))
     assert (read_settings(plan)["train.trainable"], read_settings(plan)["train.epochs"]) == ("convnext", 150)

@@ -11,7 +11,7 @@ from medvid.system.workers import Share
 
 def test_the_limit_of_a_container_counts_however_much_of_it_is_free(monkeypatch):
     monkeypatch.setattr(Share, "here", lambda: Share(2, 1e9, used_memory=2e9))
-    machine = Machine.of(SimpleNamespace(device=torch.device("cpu"), num_processes=1), None)
+    machine = Machine.detect(SimpleNamespace(device=torch.device("cpu"), num_processes=1), None)
     assert (machine.memory_gb, machine.count_loaders()) == (3, 1)
 
 
@@ -27,7 +27,7 @@ def test_the_weakest_card_and_the_weakest_host_decide(monkeypatch):
         accelerator = SimpleNamespace(
             device=torch.device("cuda"), num_processes=2, gather_objects=lambda own: told.append(own) or told
         )
-        return Machine.of(accelerator, None)
+        return Machine.detect(accelerator, None)
 
     describe(8e9, False, 6)
     machine = describe(24e9, True, 32)

@@ -209,7 +209,7 @@ def test_a_rehearsal_measures_each_cost_and_leaves_no_trace(tmp_path, monkeypatc
 
 @pytest.mark.parametrize("words", [("unet", "dataset.cases=6"), pytest.param(("two-stream",), marks=pytest.mark.slow)])
 def test_a_rehearsal_passes_over_a_damaged_video_and_cuts_long_ones(tmp_path, monkeypatch, words):
-    monkeypatch.setattr("medvid.planning.survey.MOST_PREPARED", 10)
+    monkeypatch.setattr("medvid.planning.survey.MAX_PREPARED_FRAMES", 10)
     composed, (first, *others), seconds = rehearse_tiny(*words).args
     (torn := tmp_path / "torn.png").write_bytes(b"torn")
     video = Source(reader="frames", paths=(str(torn),) * first.frames)

@@ -746,7 +746,7 @@ def test_the_budget_counts_the_checks_as_the_user_has_set_them():
         fixed = {f"evaluate.{name}": count for name, count in given.items()}
         candidate, machine = Candidate(summary="any"), replace(LAPTOP, minutes=120)
         schedule = Schedule(data=MASKS, machine=machine, candidate=candidate, fixed=fixed, val=0.0, size=(64, 64))
-        return schedule.changed_cases, schedule.cases_alone
+        return schedule.changed_cases, schedule.single_frame_cases
 
     assert min(count_checks()) > 1
     assert count_checks(changed_cases=0, frames_alone=1) == (0, 1)
