@@ -388,9 +388,8 @@ def _add_earlier_baselines(
         return scores
     combined = dict(scores)
     for baseline, values in (run_record.get("baselines") or {}).items():
-        if earlier_scores := {
-            name: value for name, value in values.items() if name in common_results and value is not None
-        }:
+        earlier_scores = {name: value for name, value in values.items() if name in common_results and value is not None}
+        if earlier_scores:
             combined[baseline] = scores.get(baseline, {}) | earlier_scores
     return combined
 

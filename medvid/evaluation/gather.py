@@ -76,9 +76,8 @@ def together(cases: Sequence[ScoredCase], output: OutputSpec, weighted: bool = F
         return predicted[sampled_rows], true[sampled_rows]
     name = output.name
     labelled_cases = [case for case in cases if name in case.true]
-    predicted = np.array(
-        [case.get_weighted(name) if weighted else case.predicted[name] for case in labelled_cases], np.float64
-    )
+    predictions = [case.get_weighted(name) if weighted else case.predicted[name] for case in labelled_cases]
+    predicted = np.array(predictions, np.float64)
     true = np.array([case.true[name] for case in labelled_cases], dtype=np.float64)
     if labelled_cases:
         return predicted, true

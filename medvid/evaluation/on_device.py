@@ -49,9 +49,9 @@ class FramesOnDevice(ScoredFrames):
 
     def get_tensors(self) -> tuple[Tensor, Tensor]:
         """Return the probabilities and the annotation as bytes, on the GPU."""
-        return (
-            super().get_tensors() if self._is_on_host("probabilities", "mask") else (self._maps, self._mask_on_device)
-        )
+        if self._is_on_host("probabilities", "mask"):
+            return super().get_tensors()
+        return self._maps, self._mask_on_device
 
     @functools.cached_property
     def pairs(self) -> Integers:

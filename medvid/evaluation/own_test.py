@@ -42,8 +42,8 @@ def _is_scored_alike(plan: EvaluationPlan, run: StoredRun) -> bool:
         return False
     run_settings = read_config_file(run.config_file)
     return (
-        (run_settings.get("evaluate.at", "source"), run_settings.get("evaluate.prompt", "none"))
-        == (current_settings.at, current_settings.prompt)
+        run_settings.get("evaluate.at", "source") == current_settings.at
+        and run_settings.get("evaluate.prompt", "none") == current_settings.prompt
         and (record.get("studies") or {}).get("pool") == plan.info.pooling.get("pool")
         and (Flaw.MODEL_LABELLED in read_flaws(record)) == (Flaw.MODEL_LABELLED in collect_flaws(plan.notes))
     )

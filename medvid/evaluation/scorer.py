@@ -114,9 +114,9 @@ class Scorer(PlainScorer):
         """
         if self.pointing is None:
             return None
-        return self.pointing.annotated(
-            self.matching.restore_model_classes(case) if self.matching else case, self.settings.prompt
-        )
+        if self.matching:
+            case = self.matching.restore_model_classes(case)
+        return self.pointing.annotated(case, self.settings.prompt)
 
     def segment(self, model: nn.Module, case: Case) -> Iterator[FrameBlock]:
         """Yield the class probabilities of a case, block by block."""
@@ -150,9 +150,8 @@ class Scorer(PlainScorer):
         scorer_class = FrameScorer
         if self.device.type == "cuda":
             scorer_class = DeviceFrameScorer
-            chunk_pixels = (
-                VALUES_AT_ONCE // classes // (4 if is_thread_safe else 1)
-            )  # several threads may score at once
+            concurrent_chunks = 4 if is_thread_safe else 1  # several threads may score at once
+            chunk_pixels = VALUES_AT_ONCE // classes // concurrent_chunks
         frame_scorer = scorer_class(case, self._mask_metrics, classes, self.settings.at, prompted_frames, chunk_pixels)
 
         def score(block: FrameBlock) -> Tally:
@@ -214,6 +213,5 @@ def _score_alternative_predictions(rows: Sequence[CaseRow], scorer: Scorer, suff
         predictions = {name: case.predicted[name + suffix] for name in names}
         row.scored = replace(case, predicted={**case.predicted, **predictions})
     metrics = [metric for metric in scorer.metrics if isinstance(metric, CaseMetric)]
-    return summarise(
-        alternative_rows, [metric for metric in metrics if all(output.name in names for output in metric.outputs)]
-    )
+    covered_metrics = [metric for metric in metrics if all(output.name in names for output in metric.outputs)]
+    return summarise(alternative_rows, covered_metrics)

@@ -137,9 +137,10 @@ def select_cases(
             keeps_seen = False
     else:
         scored_split = split or ("test" if any(case.split == "test" for case in cases) else "all")
-        selected = (
-            list(cases) if scored_split == "all" else _split_external_data(composed, index, settings)[scored_split]
-        )
+        if scored_split == "all":
+            selected = list(cases)
+        else:
+            selected = _split_external_data(composed, index, settings)[scored_split]
 
     ids_of_seen_patients = overlap.find_learnt(cases)
     seen_ids = [case.case_id for case in selected if case.case_id in ids_of_seen_patients]
@@ -162,9 +163,8 @@ def select_cases(
         )
 
     if masks_of(describe(loaded.model).outputs) is not None:
-        selected = _keep_scored_masks(
-            selected, scores_drawn_only(cases, composed.config.evaluate.model_labelled), notes
-        )
+        is_manual_only = scores_drawn_only(cases, composed.config.evaluate.model_labelled)
+        selected = _keep_scored_masks(selected, is_manual_only, notes)
     if seen_ids := [case.case_id for case in selected if case.case_id in ids_of_seen_patients]:
         note = (
             f"the model was trained or validated on {len(seen_ids)} of these cases, on copies of them, or on patients "

@@ -151,9 +151,8 @@ def _join_studies(cases: Sequence[Case], measured: dict[str, Measurements], name
         events = [video.events for video in videos if video.events]
         joint_values = events[0][0].join_videos(events).values if events else ()  # type: ignore[attr-defined]
         if any(_find_value(name, joint_values) for name in names if name in read_reference_values(first)):
-            singles = sorted(
-                (value for video in videos for value in video.values), key=lambda value: bool(value.withheld)
-            )
+            single_values = [value for video in videos for value in video.values]
+            singles = sorted(single_values, key=lambda value: bool(value.withheld))  # withheld values come last
             measured[first.case_id] = Measurements([*joint_values, *singles])
             joined.add(first.case_id)
             for case in others:

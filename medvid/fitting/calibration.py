@@ -306,9 +306,8 @@ def _build_calibration(
         corrected = replace(fit, intercept=tuple(np.add(fit.intercept, _find_offset(info, output))))
         return corrected.apply(output, torch.tensor(predicted)).numpy()
 
-    fit = _shift_prevalence(
-        replace(fit, prior=tuple(apply_fit(fit).mean(0).tolist())), output, aims.get_prevalences(output)
-    )
+    fit = replace(fit, prior=tuple(apply_fit(fit).mean(0).tolist()))
+    fit = _shift_prevalence(fit, output, aims.get_prevalences(output))
     calibrated_cases = [
         replace(case, predicted={output.name: p}) for case, p in zip(cases, apply_fit(fit), strict=True)
     ]

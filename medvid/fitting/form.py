@@ -87,11 +87,8 @@ def describe_training(session: Session, held_out: HeldOutPredictions) -> dict[st
     if info.pictures:
         return {}
     unread_ids = {*session.data.absent, *session.state.damaged}
-    videos = [
-        cases[index]
-        for index in sorted({item.case for item in session.items})
-        if cases[index].case_id not in unread_ids
-    ]
+    used_cases = [cases[index] for index in sorted({item.case for item in session.items})]
+    videos = [case for case in used_cases if case.case_id not in unread_ids]
     if info.synthetic:  # rendering is slow, so a short run renders no more videos than its training did
         videos = videos[: max(1, session.state.step * session.batches.batch_size)]
     image_summary = summarise_videos(info, videos)
@@ -126,16 +123,16 @@ def compute_scanner_statistics(session: Session, videos: Sequence[Case]) -> Scan
     validation = interleave_patients([video for video in session.list_cases_to_score("val") if video.mask_count])
     max_clips = max(2, session.state.step * session.batches.batch_size // 20)
     anatomy = survey_anatomy(training[:MAX_UNCHANGED_CLIPS], scorer.masks)
-    trials = ClipTester(session.abilities, scorer.masks, scorer.windows, QualityFit(always=anatomy.always))
+    tester = ClipTester(session.abilities, scorer.masks, scorer.windows, QualityFit(always=anatomy.always))
     form = replace(form, in_one_piece=anatomy.in_one_piece, is_sided=form.is_sided or anatomy.is_sided)
     areas = {
         f"area/{label}": find_span(fractions) for label, fractions in enumerate(anatomy.areas, 1) if max(fractions)
     }
-    form = replace(form, spans=form.spans | areas, quality=trials.default)
+    form = replace(form, spans=form.spans | areas, quality=tester.default)
     try:
         form = fit_form(
             form,
-            trials,
+            tester,
             training[:max_clips],
             harmonise_all(info, validation[:max_clips]),
             min(max_clips, CHANGED_CLIPS),
@@ -218,10 +215,8 @@ def fit_form(
         return form
     typical_symptoms = np.median(np.nan_to_num([trial.symptoms for trial in unchanged_results]), axis=0)
     dice = float(np.median([trial.dice for trial in unchanged_results]))
-    weights = (
-        round(_LOG_DICE_DROP / max(float(typical_symptoms[0]), _MIN_UNCERTAINTY), 3),
-        *tester.default.weights[1:],
-    )
+    uncertainty_weight = round(_LOG_DICE_DROP / max(float(typical_symptoms[0]), _MIN_UNCERTAINTY), 3)
+    weights = (uncertainty_weight, *tester.default.weights[1:])
     fit = replace(
         tester.default,
         dice=round(dice * _GENERALISATION_FACTOR, 3),
@@ -232,9 +227,8 @@ def fit_form(
         # Flips are excluded, since a network can be confident about a mask on the wrong side.
         perturbations = list(itertools.combinations([name for name in CHANGES if min(CHANGES[name].zoom) > 0], 2))
         perturbed_results = tester.run(list(itertools.islice(itertools.cycle(videos), num_perturbed)), perturbations)
-        fit = _fit_weights(
-            replace(fit, dice=round(dice, 3), patients=num_patients), [*unchanged_results, *perturbed_results]
-        )
+        fit = replace(fit, dice=round(dice, 3), patients=num_patients)
+        fit = _fit_weights(fit, [*unchanged_results, *perturbed_results])
     low_estimate = np.quantile([estimate_dice(trial.symptoms, fit) for trial in unchanged_results], 0.05)
     form = replace(form, quality=replace(fit, unsure=round(min(float(low_estimate), fit.dice - CLEAR_GAIN), 3)))
     return _find_useful_orientations(form, tester, videos[:TURNED_CLIPS], unchanged_results[:TURNED_CLIPS])

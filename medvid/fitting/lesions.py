@@ -158,9 +158,9 @@ class LevelCurves(Metric):
             areas = np.bincount(components.numbers[mask != UNLABELLED], minlength=len(components.peaks) + 1)[1:]
             overlaps = np.bincount(components.numbers[is_annotated], minlength=len(components.peaks) + 1)[1:]
             dice = 2 * is_kept @ overlaps / (is_kept @ areas + max(1, int(is_annotated.sum())))
-            curves.append(
-                [dice, is_kept[:, (areas > 0) & (overlaps == 0)].sum(1), np.full(len(dice), is_annotated.any())]
-            )
+            is_false = (areas > 0) & (overlaps == 0)
+            has_lesion = np.full(len(dice), is_annotated.any())
+            curves.append([dice, is_kept[:, is_false].sum(1), has_lesion])
         return {self.name: torch.from_numpy(np.array(curves))}
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:

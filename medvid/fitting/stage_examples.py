@@ -112,10 +112,8 @@ def _disturb(clip: SegmentedClip, random: Random) -> SegmentedClip:
 def _sample_occlusion(foreground: Tensor, frames: int, random: Random) -> Tensor:
     """Return the opacity [T,1,96,96] of a blob of random size that may drift. It tends to lie on the foreground."""
     pixel_weights = foreground.double().flatten().numpy() + 0.002
-    centre = (
-        np.array(divmod(random.choice(len(pixel_weights), p=pixel_weights / pixel_weights.sum()), MASK_SIDE))
-        / MASK_SIDE
-    )
+    centre_pixel = random.choice(len(pixel_weights), p=pixel_weights / pixel_weights.sum())
+    centre = np.array(divmod(centre_pixel, MASK_SIDE)) / MASK_SIDE
     radius, sharpness = np.exp(random.uniform((-2.6, 1.0), (0.0, 3.5))).tolist()
     drift = random.normal(0, 0.05, 2) * random.integers(2)
     centres = centre + random.normal(0, 0.03 + 0.4 * radius, 2) + np.arange(frames)[:, None] * drift

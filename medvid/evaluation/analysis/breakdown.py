@@ -139,9 +139,8 @@ def _make_subgroup(
         for output in filter(has_findings, outputs)
         for finding in findings(output, [row.scored for row in rows if row.scored])
     }
-    return Part(
-        value, values, cases=rows, unseen=list_unseen_classes(rows, outputs) if values else (), positive=positive
-    )
+    unseen = list_unseen_classes(rows, outputs) if values else ()
+    return Part(value, values, cases=rows, unseen=unseen, positive=positive)
 
 
 def _drop_rare_findings[T](values: Mapping[str, T], rows: Sequence[CaseRow], metrics: Metrics) -> dict[str, T]:

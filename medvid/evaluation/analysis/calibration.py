@@ -108,9 +108,8 @@ def _assess_finding(scored: Scored, output: OutputSpec, finding: Finding, cases:
         findings(output, uncalibrated_cases, keep_normal_class=True)[finding.column]
     )
     entry["calibrated"] = compute_reliability(finding)
-    entry["prevalence"] = _estimate_prevalence(
-        finding, validation_fit.prior, together(cases, output)[0] if are_shares(output) else None
-    )
+    class_probabilities = together(cases, output)[0] if are_shares(output) else None
+    entry["prevalence"] = _estimate_prevalence(finding, validation_fit.prior, class_probabilities)
     if settings.consecutive:
         entry["decision_curve"] = {
             "threshold": RISK_THRESHOLDS.tolist(),

@@ -104,9 +104,10 @@ class _MetricStatistic:
             sampled_cases = predictions.draw(indices) if predictions else predictions
             values: dict[str, float] = {}
             for metric in self.metrics:
-                values |= (
-                    metric.summarise(sampled_rows) if isinstance(metric, Metric) else metric.summarise(sampled_cases)
-                )
+                if isinstance(metric, Metric):
+                    values |= metric.summarise(sampled_rows)
+                else:
+                    values |= metric.summarise(sampled_cases)
             yield values
 
 
@@ -196,12 +197,12 @@ class Scores:
 
     def _resample(self, metrics: Metrics, indices_by_patient: Mapping[str, Sequence[int]]) -> dict[str, Resampled]:
         """Bootstrap over patients. The result is cached, for the model's intervals and for all its differences."""
+        if not metrics:
+            return {}
         groups = tuple(map(tuple, indices_by_patient.values()))
         key = (tuple(metric.name for metric in metrics), groups)
         if key not in self._resampled:
-            self._resampled[key] = (
-                resample(groups, _MetricStatistic(self.cases, metrics), self.resamples) if metrics else {}
-            )
+            self._resampled[key] = resample(groups, _MetricStatistic(self.cases, metrics), self.resamples)
         return self._resampled[key]
 
     def _is_mean(self, name: str) -> bool:

@@ -238,12 +238,10 @@ class NumberMapping(OutputMapping):
     @property
     def output(self) -> OutputSpec:
         """The numbers that both have."""
-        center = (
-            tuple(self.model_output.center[group.model[0]] for group in self.common) if self.model_output.center else ()
-        )
-        scale = (
-            tuple(self.model_output.scale[group.model[0]] for group in self.common) if self.model_output.scale else ()
-        )
+        output = self.model_output
+        indices = [group.model[0] for group in self.common]
+        center = tuple(output.center[index] for index in indices) if output.center else ()
+        scale = tuple(output.scale[index] for index in indices) if output.scale else ()
         return replace(super().output, center=center, scale=scale)
 
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:

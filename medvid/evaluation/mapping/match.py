@@ -150,9 +150,8 @@ def _describe_mapping(outputs: Sequence[OutputSpec], pairs: Sequence[OutputMappi
     pair_by_output = {pair.model_output: pair for pair in pairs}
     for output in outputs:
         if (pair := pair_by_output.get(output)) is None:
-            reason = (
-                "it was dropped" if _get_mapped_name(MODEL, output, rules) == DROP else "nothing in the data matches it"
-            )
+            is_dropped = _get_mapped_name(MODEL, output, rules) == DROP
+            reason = "it was dropped" if is_dropped else "nothing in the data matches it"
             yield f"{output.name}: not tested; {reason}"
             continue
         if not isinstance(pair, NumberMapping) and pair.data_outputs[0].name != output.name:
@@ -237,11 +236,9 @@ class DatasetMapping:
                 return False
 
         names = metric_names(composed.config.metrics, self.outputs, self.cases)
-        inapplicable = (
-            []
-            if composed.origins.get("metrics") == COMMAND_LINE
-            else [name for name in names if not is_applicable(name)]
-        )
+        inapplicable = []
+        if composed.origins.get("metrics") != COMMAND_LINE:
+            inapplicable = [name for name in names if not is_applicable(name)]
         applicable = [name for name in names if name not in inapplicable] or metric_names(
             ["auto"], self.outputs, self.cases
         )
@@ -257,9 +254,8 @@ class DatasetMapping:
             if pair and name.endswith(INTERVAL):
                 converted[name] = value
             elif pair:
-                converted[name] = (
-                    pair.convert_weights(value) if name.endswith(PoolingSpec.OF_WEIGHTS) else pair.convert(value)
-                )
+                convert = pair.convert_weights if name.endswith(PoolingSpec.OF_WEIGHTS) else pair.convert
+                converted[name] = convert(value)
         return converted
 
     def restore_model_classes(self, case: Case) -> Case:

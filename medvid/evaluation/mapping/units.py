@@ -73,9 +73,9 @@ def _find_plausible_units(names: Sequence[str], values: np.ndarray) -> list[str]
     plausible_fractions = {
         unit: np.mean((low <= values * size) & (values * size <= high)) for unit, size in sizes.items()
     }
-    return [unit for unit in plausible_fractions if plausible_fractions[unit] == 1] or [
-        unit for unit in plausible_fractions if plausible_fractions[unit] > _OUTLIER_FRACTION
-    ]
+    if fully_plausible := [unit for unit, fraction in plausible_fractions.items() if fraction == 1]:
+        return fully_plausible
+    return [unit for unit, fraction in plausible_fractions.items() if fraction > _OUTLIER_FRACTION]
 
 
 def unit_by_range(name: str, value: float) -> tuple[str, float]:
