@@ -9,11 +9,12 @@ from typing import Any
 from medvid_core.config.settings import check_setting, require_choice
 from medvid_core.errors import ConfigError, did_you_mean
 
-STAGES = 4
+NUM_LEVELS = 4
 PYRAMID_WIDTH = 32
+"""The default decoder width of a network on a timm encoder."""
 SCANS = ("forward", "backward", "spatial")
 
-_NEED_ENCODER = (
+_TIMM_ONLY_SETTINGS = (
     "standardise",
     "full_resolution",
     "local_contrast",
@@ -22,9 +23,10 @@ _NEED_ENCODER = (
     "shuffle_frames",
     "clip_statistics",
 )
+"""The settings that apply only if ``model.encoder`` names a timm network."""
 
-TO_VARIANT = "set preset=auto, and leave out train.method and SegFormer's weights and settings"
-"""The advice that leads from any Vivim on SegFormer to medvid's variant."""
+VARIANT_ADVICE = "set preset=auto, and leave out train.method and SegFormer's weights and settings"
+"""Advice for error messages: how to switch from Vivim on SegFormer to medvid's variant on a timm encoder."""
 
 VARIANTS: Mapping[str, tuple[tuple[int, ...], tuple[int, ...], int]] = MappingProxyType(
     {
@@ -93,16 +95,16 @@ class VivimConfig:
         clip_maximum: at every level of ``encoder``, give each pixel the maximum of its features over the clip. This
             gathers the evidence for structures that stand still but show in only some frames.
         mamba_start: how the Mamba layers on ``encoder`` begin: ``published``, with random outputs; or ``identity``,
-            with outputs of zero, so that they disturb nothing until they have learnt something.
+            with outputs of zero, so that the untrained layers leave the encoder's features unchanged.
         shuffle_frames: in training, a network on ``encoder`` reads the frames of a clip in random order. If masks exist
             only at fixed moments, such as end diastole and end systole, it would otherwise learn a frame's phase from
-            its place in the clip, and be wrong in between.
+            its position in the clip, and be wrong in between.
         clip_statistics: give each frame the mean and standard deviation, over the clip, of the features from the finer
             levels of ``encoder`` and from the decoder. These statistics help in frames that show little, and reveal
             what moves.
-        temporal_stage: the network on ``encoder`` reads each frame alone, and a small Mamba stage then follows all
-            frames of the video. It steadies the masks, and carries them through brief disturbances. It is trained last,
-            for ``train.temporal_steps``.
+        temporal_stage: the network on ``encoder`` segments each frame independently, and a small Mamba network then
+            refines the masks over all frames of the video. This temporal refinement steadies the masks, and carries
+            them through brief disturbances. It is trained last, for ``train.temporal_steps``.
         causal: the temporal stage uses only earlier frames, so that it also works in a live stream. With
             ``preset=auto``, it turns ``temporal_stage`` on, unless you start from a trained model that has none.
         start: the initial weights of the network on SegFormer, where published ones do not replace them: ``published``;
@@ -153,11 +155,11 @@ class VivimConfig:
 
     def __post_init__(self) -> None:
         check_setting(self.coarsest in (8, 16, 32), "model.coarsest", self.coarsest, "8, 16 or 32")
-        for name in _NEED_ENCODER:
+        for name in _TIMM_ONLY_SETTINGS:
             if not self.encoder and getattr(self, name) != getattr(VivimConfig, name):
                 raise ConfigError(
                     f"model.{name} needs a timm network, and the published Vivim is built on SegFormer. Leave "
-                    f"model.{name} out. Or, for medvid's variant, {TO_VARIANT}."
+                    f"model.{name} out. Or, for medvid's variant, {VARIANT_ADVICE}."
                 )
         if self.encoder and self.temporal_stage and self.edge:
             raise ConfigError(
@@ -171,11 +173,11 @@ class VivimConfig:
             )
         require_choice("model.variant", self.variant, tuple(VARIANTS))
         for name in ("depths", "widths", "heads", "reductions", "mamba_depths"):
-            self._check_stages(name, getattr(self, name), least=0 if name in ("depths", "mamba_depths") else 1)
-        for width, heads in zip(self.stage_widths, self.heads, strict=True):
+            self._check_per_level(name, getattr(self, name), minimum=0 if name in ("depths", "mamba_depths") else 1)
+        for width, heads in zip(self.level_widths, self.heads, strict=True):
             if width % heads:
                 raise ConfigError(
-                    f"model.heads={self.heads} must divide model.widths={self.stage_widths} stage by stage."
+                    f"model.heads={self.heads} must divide model.widths={self.level_widths} stage by stage."
                 )
         for name in ("in_channels", "decoder_width", "state_size", "conv_width", "expansion", "frames"):
             value = getattr(self, name)
@@ -194,29 +196,29 @@ class VivimConfig:
         for name in ("encoder_drop_path", "mamba_drop_path", "map_dropout", "decoder_dropout", "channel_dropout"):
             check_setting(0 <= getattr(self, name) < 1, f"model.{name}", getattr(self, name), "from 0 to below 1")
 
-    def _check_stages(self, name: str, values: tuple[int, ...], least: int) -> None:
-        optional = name in ("depths", "widths")
-        if optional and not values:
+    def _check_per_level(self, name: str, values: tuple[int, ...], minimum: int) -> None:
+        is_optional = name in ("depths", "widths")
+        if is_optional and not values:
             return
-        if len(values) != STAGES or min(values) < least:
+        if len(values) != NUM_LEVELS or min(values) < minimum:
             raise ConfigError(
-                f"model.{name}={tuple(values)} must hold {STAGES} numbers of at least {least}, one per stage"
-                + (", or be empty to follow model.variant." if optional else ".")
+                f"model.{name}={tuple(values)} must hold {NUM_LEVELS} numbers of at least {minimum}, one per stage"
+                + (", or be empty to follow model.variant." if is_optional else ".")
             )
 
     @property
-    def stage_depths(self) -> tuple[int, ...]:
-        """SegFormer blocks of each stage."""
+    def level_depths(self) -> tuple[int, ...]:
+        """The number of SegFormer blocks in each encoder level."""
         return tuple(self.depths) or VARIANTS[self.variant][0]
 
     @property
-    def stage_widths(self) -> tuple[int, ...]:
-        """Channels of each stage."""
+    def level_widths(self) -> tuple[int, ...]:
+        """The number of channels in each encoder level."""
         return tuple(self.widths) or VARIANTS[self.variant][1]
 
     @property
     def fused_width(self) -> int:
-        """Channels in the decoder."""
+        """The number of channels in the decoder."""
         return self.decoder_width or (PYRAMID_WIDTH if self.encoder else VARIANTS[self.variant][2])
 
 
@@ -251,7 +253,7 @@ class StructureLossConfig:
             )
 
 
-UPSTREAM_INERT: Mapping[str, Any] = MappingProxyType(
+UNUSED_UPSTREAM_ARGUMENTS: Mapping[str, Any] = MappingProxyType(
     {
         "in_chans": 3,
         "depths": (2, 2, 2, 2),
@@ -276,17 +278,25 @@ def from_upstream(arguments: Mapping[str, Any]) -> VivimConfig:
     Raises:
         ConfigError: an argument that the original does not have.
     """
-    known = ("out_chans", "feat_size", "with_edge", *UPSTREAM_INERT)
+    valid_names = ("out_chans", "feat_size", "with_edge", *UNUSED_UPSTREAM_ARGUMENTS)
     for name in arguments:
-        if name not in known:
+        if name not in valid_names:
             raise ConfigError(
-                f"The original Vivim has no argument {name!r}.{did_you_mean(name, known)} It has: {', '.join(known)}."
+                f"The original Vivim has no argument {name!r}.{did_you_mean(name, valid_names)} "
+                f"It has: {', '.join(valid_names)}."
             )
-    given = {name: tuple(value) if isinstance(value, list) else value for name, value in arguments.items()}
-    inert = [name for name, usual in UPSTREAM_INERT.items() if usual is not None and given.get(name, usual) != usual]
-    if inert:
-        warnings.warn(f"Without effect in the original Vivim, so ignored: {', '.join(inert)}.", stacklevel=2)
+    values = {name: tuple(value) if isinstance(value, list) else value for name, value in arguments.items()}
+    ignored_names = [
+        name
+        for name, default in UNUSED_UPSTREAM_ARGUMENTS.items()
+        if default is not None and values.get(name, default) != default
+    ]
+    if ignored_names:
+        warnings.warn(f"Without effect in the original Vivim, so ignored: {', '.join(ignored_names)}.", stacklevel=2)
     widths = tuple(int(width) for width in arguments.get("feat_size", ()))
+    _, default_widths, _ = VARIANTS["mit_b3"]
     return VivimConfig(
-        widths=() if widths == VARIANTS["mit_b3"][1] else widths, edge=bool(arguments.get("with_edge", False)), frames=5
+        widths=() if widths == default_widths else widths,
+        edge=bool(arguments.get("with_edge", False)),
+        frames=5,  # the original's spatial-first scan always uses five chunks
     )

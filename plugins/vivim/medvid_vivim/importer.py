@@ -1,6 +1,6 @@
-"""Weights of the original Vivim (and forks of it), and of SegFormer checkpoints.
+"""Checkpoint import for the original Vivim (and its forks), and for SegFormer.
 
-Vivim here has the original's parameter names, so importing means little more than leaving out unused entries.
+This implementation uses the original's parameter names, so an import does little more than drop unused entries.
 """
 
 import re
@@ -13,11 +13,12 @@ from medvid_core.errors import CheckpointError
 from medvid_core.weights import ImportReport, load_strictly
 from medvid_vivim.network import Vivim
 
-DEAD: Mapping[str, str] = {
+UNUSED_KEYS: Mapping[str, str] = {
     "encoder.downsample_layers.layer_norm.*": "SegFormer's norm at the end of a stage, which Vivim skips",
     "decoder.classifier.*": "SegFormer's own classifier, which Vivim replaces by 'out'",
     "criterion.*": "part of the training loss, not of the network",
 }
+"""Patterns of checkpoint keys that the network does not use, each with the reason."""
 
 LIGHTNING_PREFIX = "model."
 
@@ -37,7 +38,11 @@ _SEGFORMER_NAMES = {
     r"^(segformer\.)?encoder\.": "encoder.downsample_layers.",
     r"^decode_head\.": "decoder.",
 }
-"""Replacements, in this order, from the names in transformers' modules to those in its files, and on to Vivim's."""
+"""Regular expression replacements, applied in order.
+
+They first map the module names of Hugging Face transformers to the keys of its checkpoint files, and then those keys
+to Vivim's.
+"""
 
 
 def import_upstream(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
@@ -46,15 +51,15 @@ def import_upstream(state: Mapping[str, Tensor], model: nn.Module) -> ImportRepo
     Raises:
         CheckpointError: keys are missing, unexpected or of another shape; the model is unchanged.
     """
-    # only a leading prefix: names further down may contain "model." as well
-    bare = {key.removeprefix(LIGHTNING_PREFIX): value for key, value in state.items()}
-    if len(bare) != len(state):
+    # Remove only a leading prefix, because the names of nested modules may also contain "model.".
+    unprefixed_state = {key.removeprefix(LIGHTNING_PREFIX): value for key, value in state.items()}
+    if len(unprefixed_state) != len(state):
         raise CheckpointError(f"Some keys occur with and without the prefix {LIGHTNING_PREFIX!r}; which ones count?")
     hint = (
         "The file's edge head (edgeocr_cls_head) needs model.edge=true, its number of classes that of the output, "
         "its widths and depths those of the model; config_from_upstream translates the original's arguments."
     )
-    return _load(model, bare, "original Vivim", DEAD, [], hint)
+    return _load(model, unprefixed_state, "original Vivim", UNUSED_KEYS, [], hint)
 
 
 def import_segformer(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
@@ -65,32 +70,36 @@ def import_segformer(state: Mapping[str, Tensor], model: nn.Module) -> ImportRep
     Raises:
         CheckpointError: keys are missing, unexpected or of another shape; the model is unchanged.
     """
-    renamed = {_from_segformer(key): value for key, value in state.items()}
-    fresh = ["encoder.stages.*", "out.*", "edgeocr_cls_head.*"]
-    if not any(key.startswith("decoder.") for key in renamed):
-        fresh.append("decoder.*")
-    dead = {**DEAD, "classifier.*": "SegFormer's image classifier"}
+    renamed_state = {_rename_segformer_key(key): value for key, value in state.items()}
+    new_keys = ["encoder.stages.*", "out.*", "edgeocr_cls_head.*"]
+    if not any(key.startswith("decoder.") for key in renamed_state):
+        new_keys.append("decoder.*")
+    unused_keys = {**UNUSED_KEYS, "classifier.*": "SegFormer's image classifier"}
     hint = "Choose the same encoder with model.variant, and the same decoder width with model.decoder_width."
-    return _load(model, renamed, "SegFormer", dead, fresh, hint)
+    return _load(model, renamed_state, "SegFormer", unused_keys, new_keys, hint)
 
 
 def _load(
     model: nn.Module,
     state: Mapping[str, Tensor],
     source: str,
-    dead: Mapping[str, str],
-    fresh: Sequence[str],
+    unused_keys: Mapping[str, str],
+    new_keys: Sequence[str],
     hint: str,
 ) -> ImportReport:
-    """Load weights; the parts behind ``model.details``, which no published file has, start without effect."""
-    fresh = [*fresh, "details.*", "outlines.*"]
-    report = load_strictly(model, state, source=source, dead=dead, fresh=fresh, hint=hint)
+    """Load weights strictly, except that ``unused_keys`` are skipped and ``new_keys`` may be missing.
+
+    No published checkpoint has the detail branch (``model.details``). If it is missing, it is initialised so that it
+    adds nothing to the output.
+    """
+    new_keys = [*new_keys, "details.*", "outlines.*"]
+    report = load_strictly(model, state, source=source, dead=unused_keys, fresh=new_keys, hint=hint)
     if any(name.startswith("details.") for name in report.initialised):
-        cast(Vivim, model).start_as_published()
+        cast(Vivim, model).zero_detail_branch()
     return report
 
 
-def _from_segformer(key: str) -> str:
-    for theirs, ours in _SEGFORMER_NAMES.items():
-        key = re.sub(theirs, ours, key)
+def _rename_segformer_key(key: str) -> str:
+    for pattern, replacement in _SEGFORMER_NAMES.items():
+        key = re.sub(pattern, replacement, key)
     return key

@@ -1,18 +1,23 @@
-"""How Vivim's paper, its released code and its ovarian extension train the network. Imports no torch."""
+"""The training settings of Vivim's paper, its released code and its ovarian extension. Imports no torch.
+
+``train.method`` selects one of `METHODS`. Each has a ``short`` form for small time budgets, and lists the
+``departures`` of this implementation from its source.
+"""
 
 from dataclasses import replace
 
 from medvid_core.specs import Candidate, PublishedMethod, Settings
+from medvid_vivim.learning_rates import PUBLISHED_FINAL_LR, PUBLISHED_LR, SHORT_RUN_LR, WIDE_LAYERS_LR_SCALE
 
 RECIPE: Settings = {
     "loss": "structure",
     "metrics": ("dice", "jaccard", "precision", "recall", "specificity", "f-measure", "mae"),
     "optimizer.name": "adam",
-    "optimizer.lr": 1e-4,
+    "optimizer.lr": PUBLISHED_LR,
     "optimizer.weight_decay": 0.0,
     "schedule.name": "cosine",
     "schedule.unit": "epoch",
-    "schedule.final_lr": 1e-6,
+    "schedule.final_lr": PUBLISHED_FINAL_LR,
     "train.epochs": 200,
     "clip.sampling": "dense",
     "augment.horizontal_flip": 0.5,
@@ -21,12 +26,13 @@ RECIPE: Settings = {
     "augment.contrast": 0.5,
     "train.batch_size": 8,
 }
+"""Vivim's default training settings, which presets and methods override."""
 
-# the loss trains only the centre frame of a clip, so only that frame is used
+# The "full" preset. The loss supervises only the centre frame of a clip, so only that frame's prediction is used.
 FULL: Settings = {"model.variant": "mit_b3", "clip.frames": 5, "clip.size": (256, 256), "clip.blend": "centre"}
 
-# as the original's code trains: 200 epochs of the recipe, colours drawn for every frame separately, scored at 256x256
-_AS_RELEASED: Settings = {
+# The released code: 200 epochs of the recipe, colour jitter sampled for each frame separately, evaluation at 256x256.
+_RELEASED_SETTINGS: Settings = {
     **FULL,
     "augment.saturation": 1.0,
     "augment.sharpness": 2.0,
@@ -39,8 +45,8 @@ _AS_RELEASED: Settings = {
     ),
 }
 
-# as the paper says: its edge branch, shorter, smaller batches, and the measures of its tables
-_AS_IN_THE_PAPER: Settings = {
+# The paper: its edge branch, fewer epochs, smaller batches, and the metrics of its tables.
+_PAPER_SETTINGS: Settings = {
     **FULL,
     "model.edge": True,
     "model.edge_head": "paper",
@@ -53,8 +59,8 @@ _AS_IN_THE_PAPER: Settings = {
     ),
 }
 
-# as the ovarian extension trains, but without its crop and its limit of clips
-_OVARIAN: Settings = {
+# The ovarian extension, without its fan crop and its limit on the number of clips, which METHODS adds.
+_OVARIAN_SETTINGS: Settings = {
     **FULL,
     "model.mamba_drop_path": 0.2,
     "model.mamba_drop_path_by": "stage",
@@ -73,7 +79,7 @@ _OVARIAN: Settings = {
 }
 
 
-NETWORK = Candidate(
+PUBLISHED_NETWORK = Candidate(
     summary="Vivim on SegFormer, its published encoder",
     weights="segformer-b3",
     sides=(96, 128, 160, 192, 224, 256),
@@ -91,16 +97,16 @@ _WIDE_LAYERS = (
     "*.linear_c.[23].*",
     "*.linear_fuse.*",
 )
-"""The last two stages and their way into the decoder. At the rate that suits the narrow layers, they learn nothing."""
+"""The last two encoder levels and their decoder inputs. They do not learn at the rate that suits the narrow layers."""
 
-_SHORT_RUN: Settings = {
+_SHORT_RUN_SETTINGS: Settings = {
     "model.start": "quick",
     "augment.rotation_deg": 15.0,
     "augment.scale": 0.15,
     "augment.translate": 0.05,
     "optimizer.name": "muon",
-    "optimizer.lr": 2e-3,
-    "optimizer.lr_scale": dict.fromkeys(_WIDE_LAYERS, 0.1),
+    "optimizer.lr": SHORT_RUN_LR,
+    "optimizer.lr_scale": dict.fromkeys(_WIDE_LAYERS, WIDE_LAYERS_LR_SCALE),
     "optimizer.weight_decay": 0.05,
     "optimizer.decay": "weights",
     "optimizer.clip_norm": 1.0,
@@ -108,23 +114,25 @@ _SHORT_RUN: Settings = {
     "schedule.warmup": 0.05,
 }
 
-_SHORT = replace(NETWORK, settings=_SHORT_RUN, frames=3, least_steps=400)
+_SHORT_CANDIDATE = replace(PUBLISHED_NETWORK, settings=_SHORT_RUN_SETTINGS, frames=3, least_steps=400)
 
-_ON_ALL_FRAMES: Settings = {"loss.frames": "all", "clip.blend": "mean", "clip.sampling": "random"}
-"""A step learns from all its frames at no further cost, and scoring needs no window for each frame."""
+_ALL_FRAMES_SETTINGS: Settings = {"loss.frames": "all", "clip.blend": "mean", "clip.sampling": "random"}
+"""Supervising all frames of a clip costs no extra time, and evaluation then needs no separate window per frame."""
 
-_SHORT_ON_ALL_FRAMES = replace(_SHORT, settings={**_SHORT_RUN, **_ON_ALL_FRAMES}, frames=2)
-"""Neighbouring frames are much alike, so more steps teach more than longer clips do."""
+_SHORT_ALL_FRAMES_CANDIDATE = replace(
+    _SHORT_CANDIDATE, settings={**_SHORT_RUN_SETTINGS, **_ALL_FRAMES_SETTINGS}, frames=2
+)
+"""Neighbouring frames are very similar, so a fixed budget is better spent on more steps than on longer clips."""
 
-_EMPTY_FRAMES = "a frame scores 1, and not 0, if both its prediction and its annotation are empty"
+_EMPTY_FRAMES_DEPARTURE = "a frame scores 1, and not 0, if both its prediction and its annotation are empty"
 
 METHODS = (
     PublishedMethod(
         name="paper",
         source="Vivim's paper",
-        settings={**RECIPE, **_AS_IN_THE_PAPER},
-        network=NETWORK,
-        short=_SHORT_ON_ALL_FRAMES,
+        settings={**RECIPE, **_PAPER_SETTINGS},
+        network=PUBLISHED_NETWORK,
+        short=_SHORT_ALL_FRAMES_CANDIDATE,
         departures={
             "the boundary loss lacks its affine term, until loss.regressor names the file of InverseForm's regressor": {
                 "loss.edge": "paper",
@@ -139,13 +147,13 @@ METHODS = (
     PublishedMethod(
         name="released",
         source="Vivim's released code",
-        settings={**RECIPE, **_AS_RELEASED},
-        network=NETWORK,
-        short=_SHORT_ON_ALL_FRAMES,
+        settings={**RECIPE, **_RELEASED_SETTINGS},
+        network=PUBLISHED_NETWORK,
+        short=_SHORT_ALL_FRAMES_CANDIDATE,
         departures=(
             "the checkpoint is never chosen on the test set",
             "masks get no noise, and keep their sharp borders when they are resized",
-            _EMPTY_FRAMES,
+            _EMPTY_FRAMES_DEPARTURE,
         ),
     ),
     PublishedMethod(
@@ -153,7 +161,7 @@ METHODS = (
         source="Vivim's ovarian extension",
         settings={
             **RECIPE,
-            **_OVARIAN,
+            **_OVARIAN_SETTINGS,
             "augment.vertical_flip": 0.0,
             "augment.brightness": 0.3,
             "augment.contrast": 0.3,
@@ -161,15 +169,15 @@ METHODS = (
             "clip.max_numerosity": 3,
             "train.precision": "fp16",
         },
-        network=NETWORK,
-        short=_SHORT,
+        network=PUBLISHED_NETWORK,
+        short=_SHORT_CANDIDATE,
         departures={
             "a video without a fan.png is cropped to its estimated fan": {"clip.fan_crop": "auto"},
             "short videos and the last clip of a video are kept, and any limit of clips holds for each patient": {},
             "any mirroring, turning and cropping is the same for all frames of a clip": {},
             "so are changes of colour": {"augment.colour_per_frame": False},
             "validation clips are not augmented, and are scored as masks, not as class numbers": {},
-            _EMPTY_FRAMES: {},
+            _EMPTY_FRAMES_DEPARTURE: {},
         },
     ),
 )

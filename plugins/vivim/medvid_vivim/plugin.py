@@ -1,13 +1,14 @@
-"""What this distribution offers. Imports no torch."""
+"""The plugin's entry point: it registers the Vivim model and the structure loss. Imports no torch."""
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, Head, LossSpec, ModelSpec
+from medvid_vivim.learning_rates import SHORT_RUN_LR, TINY_PRESET_LR
 
 MEDVID_PLUGIN_API = (2, 11)
 
 _PAPER = "Yang et al., Vivim: a Video Vision Mamba for Medical Video Segmentation, IEEE TCSVT 2025"
 
-_TINY = {
+_TINY_PRESET = {
     "model.depths": (1, 1, 1, 1),
     "model.widths": (4, 4, 8, 8),
     "model.heads": (1, 1, 2, 2),
@@ -16,12 +17,12 @@ _TINY = {
     "model.state_size": 2,
     "clip.frames": 3,
     "clip.size": (32, 32),
-    "optimizer.lr": 1e-2,
+    "optimizer.lr": TINY_PRESET_LR,
     "train.batch_size": 2,
     "loss.frames": "all",
 }
 
-_SMALL = {
+_SMALL_PRESET = {
     "model.depths": (1, 1, 1, 1),
     "model.widths": (16, 32, 64, 96),
     "model.heads": (1, 2, 4, 6),
@@ -37,7 +38,7 @@ _SMALL = {
     "augment.vertical_flip": 0.0,
     "augment.rotation_deg": 10.0,
     "augment.scale": 0.1,
-    "optimizer.lr": 2e-3,
+    "optimizer.lr": SHORT_RUN_LR,
     "schedule.unit": "step",
     "train.epochs": 8,
     "train.batch_size": 2,
@@ -46,7 +47,8 @@ _SMALL = {
     "loss.structure.frames": "all",
 }
 
-_HEADS = (
+# The tuples below hold patterns of parameter names, for the choices of train.trainable.
+_DECODER_LAYERS = (
     "encoder.narrow.",
     "encoder.details.",
     "decoder.",
@@ -57,9 +59,11 @@ _HEADS = (
     "temporal_stage.",
 )
 
-# With its first two stages and its depthwise convolutions frozen, a ConvNeXt takes twice as many steps on a CPU.
-_OF_CONVNEXT = tuple(f"encoder.net.stages.[23].*{part}" for part in ("downsample.*", "norm.*", "mlp.*", "gamma"))
-_NEW_LAYERS = ("stages.", "maxima.", "statistics.", "motion.", "encoder.finest.", *_HEADS)
+# With its first two levels and its depthwise convolutions frozen, a ConvNeXt trains twice as fast on a CPU.
+_TRAINED_CONVNEXT_LAYERS = tuple(
+    f"encoder.net.stages.[23].*{suffix}" for suffix in ("downsample.*", "norm.*", "mlp.*", "gamma")
+)
+_NEW_LAYERS = ("stages.", "maxima.", "statistics.", "motion.", "encoder.finest.", *_DECODER_LAYERS)
 
 _EDGE_BRANCH = Head(
     name="edge branch",
@@ -73,7 +77,7 @@ _EDGE_BRANCH = Head(
 
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
-    """Vivim."""
+    """Register Vivim."""
     from medvid_standard.pretrained import FOR_PYRAMID, IMPORT_TIMM
     from medvid_vivim.candidates import CANDIDATES, WEIGHTS
     from medvid_vivim.methods import FULL, METHODS, RECIPE
@@ -85,7 +89,7 @@ def medvid_models() -> list[ModelSpec]:
             tasks=("segmentation",),
             build="medvid_vivim.network:build",
             config="medvid_vivim.config:VivimConfig",
-            presets={"tiny": _TINY, "small": _SMALL, "full": FULL},
+            presets={"tiny": _TINY_PRESET, "small": _SMALL_PRESET, "full": FULL},
             methods=METHODS,
             candidates=CANDIDATES,
             clip=ClipSpec(frames=5, size=(256, 256)),
@@ -99,12 +103,12 @@ def medvid_models() -> list[ModelSpec]:
             inherits_clips=False,
             upstream_config="medvid_vivim.config:from_upstream",
             trainable={
-                "decoder": _HEADS,
-                "temporal": ("encoder.stages.", "stages.", *_HEADS),
-                "convnext": (*_OF_CONVNEXT, *_NEW_LAYERS),
+                "decoder": _DECODER_LAYERS,
+                "temporal": ("encoder.stages.", "stages.", *_DECODER_LAYERS),
+                "convnext": (*_TRAINED_CONVNEXT_LAYERS, *_NEW_LAYERS),
             },
             heads=(_EDGE_BRANCH,),
-            # an edge branch may come with the weights and stay as it is, and the stage is trained last
+            # These may get no gradient: a loaded edge branch may stay untrained, and the temporal stage trains last.
             unused_parameters=("edgeocr_cls_head.*", "temporal_stage.*"),
             capturable=True,
             streaming=True,
@@ -145,7 +149,7 @@ def medvid_models() -> list[ModelSpec]:
 
 @hookimpl
 def medvid_losses() -> list[LossSpec]:
-    """The structure loss, optionally with the terms of the edge branch."""
+    """Register the structure loss, which optionally includes the terms of the edge branch."""
     return [
         LossSpec(
             name="structure",

@@ -1,4 +1,4 @@
-"""The tables of Vivim's paper (III and IV) and of its ovarian extension. Imports no torch."""
+"""Experiments that reproduce tables III and IV of Vivim's paper, and its ovarian extension's. Imports no torch."""
 
 from medvid_core.specs import Row, Table
 

@@ -30,8 +30,8 @@ from medvid_scan.mamba import spatio_temporal_orders
 from medvid_vivim.config import StructureLossConfig, VivimConfig
 from medvid_vivim.importer import import_upstream
 from medvid_vivim.losses import build_structure
-from medvid_vivim.losses.edges import edges_by_distance
-from medvid_vivim.losses.joint import ReleasedEdgeLoss, balanced_entropy
+from medvid_vivim.losses.edges import find_edges_by_distance
+from medvid_vivim.losses.joint import ReleasedEdgeLoss, compute_balanced_cross_entropy
 from medvid_vivim.losses.regressor import SHAPES, Regressor
 from medvid_vivim.losses.structure import StructureLoss
 from medvid_vivim.network import Vivim, build
@@ -344,12 +344,12 @@ def edge_rows() -> Iterator[Row]:
     """Edge maps, exactly. The ovarian extension's count how many classes say so, 0 to 3; ours whether any does."""
     data = read("data")
     for name in ("disk", "touch_border", "empty", "full", "soft"):
-        edges, known = edges_by_distance(data[f"edge.{name}.mask"][None].float(), 2)
+        edges, known = find_edges_by_distance(data[f"edge.{name}.mask"][None].float(), 2)
         yield compare(f"edge {name}", edges[0].float(), data[f"edge.{name}.edge"].float(), 0)
         yield compare(f"known {name}", known[0].float(), torch.ones(24, 32), 0)
     areas = data["fork_edge.onehot"]
     labels = torch.where(areas.any(0), areas.argmax(0), 3)[None]  # some pixels are of no class
-    yield compare("ovarian", edges_by_distance(labels, 3)[0].float(), (data["fork_edge.map"] > 0).float(), 0)
+    yield compare("ovarian", find_edges_by_distance(labels, 3)[0].float(), (data["fork_edge.map"] > 0).float(), 0)
 
 
 def joint_loss_rows() -> Iterator[Row]:
@@ -358,7 +358,7 @@ def joint_loss_rows() -> Iterator[Row]:
     net = Regressor({name: stream_regressor_weight(name, shape) for name, shape in SHAPES.items()})
     for name in ("inverse_transform_1ch", "inverse_transform_1ch_other_input", "inverse_transform_2ch"):
         maps = data[f"{name}.in.inputs"].clone().requires_grad_()
-        total = net.distance(maps.log_softmax(1), data[f"{name}.in.targets"]).mean()
+        total = net.compute_distance(maps.log_softmax(1), data[f"{name}.in.targets"]).mean()
         total.backward()
         yield compare(name, total, values[name]["value"], 1e-6)
         wanted = data[f"{name}.grad.inputs"]
@@ -366,7 +366,10 @@ def joint_loss_rows() -> Iterator[Row]:
 
     for name in ("bce2d", "bce2d_ignore255"):
         maps, target = data[f"{name}.in.input"].clone().requires_grad_(), data[f"{name}.in.target"][:, 0]
-        total = balanced_entropy(maps[:, 0], target == 1, target <= 1, torch.zeros(2).long(), 1) / target.numel()
+        total = (
+            compute_balanced_cross_entropy(maps[:, 0], target == 1, target <= 1, torch.zeros(2).long(), 1)
+            / target.numel()
+        )
         total.backward()
         yield compare(name, total, values[name]["value"], 1e-6)
         yield relative(f"grad {name}", maps.grad, data[f"{name}.grad.input"], 1e-5)
@@ -376,7 +379,7 @@ def joint_loss_rows() -> Iterator[Row]:
     assert isinstance(structure, StructureLoss)
     loss = ReleasedEdgeLoss(structure, net)
     target = data["bce2d.in.target"][:, 0]  # the fixture's edges are not those of its mask
-    loss.edges = lambda mask: (target == 1, target <= 1)  # type: ignore[method-assign]
+    loss.find_edges = lambda mask: (target == 1, target <= 1)  # type: ignore[method-assign]
     batch = one_clip(data["structure_loss.in.mask"][:, 0])
     total = value(loss, {"mask": seg[None], "edge": edge[None]}, batch)
     total.backward()

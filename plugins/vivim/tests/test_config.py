@@ -14,7 +14,7 @@ from medvid_vivim.config import VARIANTS, VivimConfig, from_upstream
 
 def test_defaults_are_the_original_s():
     config = VivimConfig()
-    assert (config.stage_depths, config.stage_widths) == ((3, 4, 18, 3), (64, 128, 320, 512))
+    assert (config.level_depths, config.level_widths) == ((3, 4, 18, 3), (64, 128, 320, 512))
     assert (config.fused_width, config.encoder_drop_path, config.decoder_dropout) == (768, 0.1, 0.1)
     assert config.mamba_depths == (2, 2, 2, 2)
     assert (config.mamba_drop_path, config.map_dropout, config.channel_dropout) == (0, 0, 0)
@@ -47,7 +47,7 @@ def test_methods_of_the_publications(method):
 def test_variants(variant):
     config = VivimConfig(variant=variant)
     assert config.fused_width == (256 if variant in ("mit_b0", "mit_b1") else 768)
-    assert VivimConfig(variant=variant, depths=(1, 1, 1, 1), decoder_width=64).stage_depths == (1, 1, 1, 1)
+    assert VivimConfig(variant=variant, depths=(1, 1, 1, 1), decoder_width=64).level_depths == (1, 1, 1, 1)
 
 
 @pytest.mark.parametrize(

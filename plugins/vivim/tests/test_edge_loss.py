@@ -8,7 +8,7 @@ from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_vivim.config import StructureLossConfig, VivimConfig
 from medvid_vivim.losses import build_structure
-from medvid_vivim.losses.edges import edges_by_distance, edges_by_sobel
+from medvid_vivim.losses.edges import find_edges_by_distance, find_edges_by_sobel
 from medvid_vivim.losses.joint import PaperEdgeLoss, ReleasedEdgeLoss
 from medvid_vivim.losses.regressor import SHAPES, Regressor
 from medvid_vivim.losses.structure import StructureLoss
@@ -62,7 +62,7 @@ def test_edges_by_distance_by_hand():
     """One pixel of the object: its disc of radius 2 is edge, and the border of the picture two pixels wide."""
     mask = torch.zeros(1, 11, 11).long()
     mask[0, 5, 5] = 1
-    edges, known = edges_by_distance(mask, 2)
+    edges, known = find_edges_by_distance(mask, 2)
     y, x = torch.meshgrid(torch.arange(11), torch.arange(11), indexing="ij")
     disc = (y - 5) ** 2 + (x - 5) ** 2 <= 4
     border = (torch.minimum(y, 10 - y) < 2) | (torch.minimum(x, 10 - x) < 2)
@@ -74,13 +74,13 @@ def test_edges_by_sobel_by_hand():
     """Two pixels along a straight outline, one on each side; the border of the picture is none."""
     mask = torch.zeros(1, 8, 8).long()
     mask[0, :, 4:] = 1
-    edges, known = edges_by_sobel(mask, 2)
+    edges, known = find_edges_by_sobel(mask, 2)
     assert torch.equal(edges[0], torch.arange(8).repeat(8, 1).ge(3) & torch.arange(8).repeat(8, 1).le(4))
     assert known.all()
-    assert not edges_by_sobel(torch.ones_like(mask), 2)[0].any()
+    assert not find_edges_by_sobel(torch.ones_like(mask), 2)[0].any()
 
 
-@pytest.mark.parametrize(("draw", "reach"), [(edges_by_distance, 2), (edges_by_sobel, 1)])
+@pytest.mark.parametrize(("draw", "reach"), [(find_edges_by_distance, 2), (find_edges_by_sobel, 1)])
 def test_nothing_is_known_beside_unlabelled_pixels(draw, reach):
     mask = torch.zeros(1, 12, 12).long()
     mask[0, :, 6] = 255
@@ -91,7 +91,7 @@ def test_nothing_is_known_beside_unlabelled_pixels(draw, reach):
 def test_edges_of_all_classes():
     mask = torch.zeros(1, 9, 9).long()
     mask[0, :, 3:6], mask[0, :, 6:] = 1, 2
-    assert edges_by_sobel(mask, 3)[0].any(1)[0].nonzero().flatten().tolist() == [2, 3, 5, 6]
+    assert find_edges_by_sobel(mask, 3)[0].any(1)[0].nonzero().flatten().tolist() == [2, 3, 5, 6]
 
 
 @pytest.mark.slow
@@ -126,13 +126,13 @@ def test_the_papers_affine_term_has_one(regressor, classes):
 def test_the_papers_affine_term_by_its_parts(regressor):
     """0.3 times d(t, t) - 0.01 d(t, 1) of each frame t; the first one has its own distance alone."""
     outputs, batch = example(2, clips=1, frames=3)
-    edges, known = edges_by_sobel(batch["mask"][0], 2)
+    edges, known = find_edges_by_sobel(batch["mask"][0], 2)
     predicted = outputs["edge"][0].log_softmax(1)
 
     def distance(frame, other):
         seen = (known[frame] & known[other])[None, None].float()
         true = torch.stack([~edges[other], edges[other]])[None].float()
-        return regressor.distance(predicted[frame : frame + 1] * seen, true * seen)
+        return regressor.compute_distance(predicted[frame : frame + 1] * seen, true * seen)
 
     own = sum(distance(frame, frame) for frame in range(3))
     first = sum(distance(frame, 0) for frame in (1, 2))
@@ -147,7 +147,7 @@ def test_the_cross_entropy_of_edges_is_balanced_within_a_clip():
     outputs, batch = example(2, clips=1)
     outputs["edge"].zero_()
     loss = edge_loss("paper", None)
-    edges, known = edges_by_sobel(batch["mask"][0], 2)
+    edges, known = find_edges_by_sobel(batch["mask"][0], 2)
     share = (edges & known).sum() / known.sum()
     wanted = 0.3 * torch.tensor(2.0).log() * 2 * share * (1 - share)
     torch.testing.assert_close(loss(outputs, batch)["edge"] / loss.counts(batch)["edge"], wanted)

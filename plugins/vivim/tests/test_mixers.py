@@ -7,12 +7,12 @@ from medvid_core import OutputSpec, create_model
 from medvid_core.errors import ConfigError
 from medvid_scan import SpatioTemporalMixer
 from medvid_vivim.config import SCANS, VivimConfig
-from medvid_vivim.network.mamba import mamba_stages
+from medvid_vivim.network.mamba import build_mamba_levels
 
 
 @pytest.mark.parametrize("settings", [{"scans": ("spatial",)}, {"scans": SCANS[:2]}, {"mixer": "attention"}])
 def test_every_parameter_is_used(settings):
-    layers = mamba_stages(VivimConfig(mamba_depths=(0, 0, 0, 1), **settings), [8])[0]
+    layers = build_mamba_levels(VivimConfig(mamba_depths=(0, 0, 0, 1), **settings), [8])[0]
     layers(torch.randn(2, 8, 3, 2, 2)).square().sum().backward()
     assert all(parameter.grad is not None for parameter in layers.parameters())
 

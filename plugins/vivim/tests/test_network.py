@@ -15,7 +15,7 @@ from medvid_core.specs import OutputSpec
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network import build
 from medvid_vivim.network.decoder import Decoder
-from medvid_vivim.network.details import InstanceNorm, over_time
+from medvid_vivim.network.details import InstanceNorm, compute_temporal_statistics
 from medvid_vivim.network.segformer import DropPath, SegformerLayer, drop_path_rate
 from medvid_vivim.plugin import medvid_models
 
@@ -91,7 +91,7 @@ def test_details_see_the_whole_clip_at_their_place():
 
 def test_a_moving_border_leaves_a_band_and_padding_does_not_count():
     masks = torch.tensor([[1.0, 1, 0], [1, 0, 0], [9, 9, 9]], requires_grad=True)  # three frames of three pixels
-    mean, deviation = over_time(masks.view(1, 3, 1, 1, 3), torch.tensor([[True, True, False]]))
+    mean, deviation = compute_temporal_statistics(masks.view(1, 3, 1, 1, 3), torch.tensor([[True, True, False]]))
     assert mean.flatten().tolist() == [1, 0.5, 0]
     assert deviation.flatten().tolist() == pytest.approx([0.01, 0.5001, 0.01])
     deviation.sum().backward()
@@ -178,7 +178,7 @@ def test_maps_are_dropped_by_a_coin_each():
     assert 40 < sum(whole) < 88  # half of 128
     assert any(len(set(whole[4 * n : 4 * n + 4])) == 2 for n in range(32))
     decoder.map_dropout = 0.0
-    torch.testing.assert_close(decoder._in_published_order(stages), decoder._fused_first(stages))
+    torch.testing.assert_close(decoder._resize_then_fuse(stages), decoder._fuse_then_resize(stages))
     dropped = [maps for x in seen for maps in x.chunk(4, 1) if (maps == 0).any()]
     assert sum(float((maps == 0).float().mean()) for maps in dropped) / len(dropped) == pytest.approx(0.5, abs=0.05)
 

@@ -20,4 +20,6 @@ def build_structure(config: StructureLossConfig, outputs: tuple[OutputSpec, ...]
     if config.edge == "none":
         return structure
     regressor = Regressor.read(config.regressor) if config.regressor else None
-    return (ReleasedEdgeLoss if config.edge == "released" else PaperEdgeLoss)(structure, regressor)
+    if config.edge == "released":
+        return ReleasedEdgeLoss(structure, regressor)
+    return PaperEdgeLoss(structure, regressor)

@@ -1,4 +1,4 @@
-"""The pretrained network of InverseForm, which estimates how to move one outline onto another."""
+"""InverseForm's pretrained regressor, which estimates the affine transform between two boundary maps."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -10,11 +10,11 @@ from torch import Tensor
 from medvid_core.errors import CheckpointError
 from medvid_core.weights import read_state
 
-TILE = 224
-GRID = (3, 6)
+TILE_SIZE = 224
+TILE_GRID = (3, 6)
 """Rows and columns of tiles into which a map is cut."""
 SHAPES: Mapping[str, tuple[int, ...]] = {
-    "fc.0.weight": (1000, 2 * TILE * TILE),
+    "fc.0.weight": (1000, 2 * TILE_SIZE * TILE_SIZE),
     "fc.0.bias": (1000,),
     "fc.2.weight": (32, 1000),
     "fc.2.bias": (32,),
@@ -24,7 +24,7 @@ SHAPES: Mapping[str, tuple[int, ...]] = {
 
 
 class Regressor:
-    """Two layers of ReLU units map a pair of tiles to four numbers, 0 if nothing has to be moved; frozen.
+    """A frozen MLP with two hidden ReLU layers. It maps a pair of tiles to four numbers, which are 0 if they align.
 
     (Borse et al., InverseForm, CVPR 2021; weights ``distance_measures_regressor.pth`` of its release.)
 
@@ -43,40 +43,43 @@ class Regressor:
             CheckpointError: the file cannot be read, or lacks these weights.
         """
         state = read_state(path)
-        found = [key.removesuffix("fc.0.weight") for key in state if key.endswith("fc.0.weight")]
-        for prefix in found:
+        prefixes = [key.removesuffix("fc.0.weight") for key in state if key.endswith("fc.0.weight")]
+        for prefix in prefixes:
             weights = {name: state.get(prefix + name) for name in SHAPES}
-            held = {name: value for name, value in weights.items() if value is not None}
-            if {name: tuple(value.shape) for name, value in held.items()} == SHAPES:
-                return cls(held)
+            present_weights = {name: value for name, value in weights.items() if value is not None}
+            if {name: tuple(value.shape) for name, value in present_weights.items()} == SHAPES:
+                return cls(present_weights)
         raise CheckpointError(
             f"{path} (loss.regressor) does not hold InverseForm's regressor: fc.0, fc.2 and fc.4 with weights of "
             f"{', '.join(str(SHAPES[f'fc.{n}.weight']) for n in (0, 2, 4))}. Give distance_measures_regressor.pth of "
             "its release, or leave loss.regressor out."
         )
 
-    def distance(self, predicted: Tensor, true: Tensor) -> Tensor:
-        """Return how far predicted maps have to be moved onto true ones, [M]; both [M,C,H,W].
+    def compute_distance(self, predicted: Tensor, target: Tensor) -> Tensor:
+        """Return the InverseForm distance [M] between predicted and target boundary maps, both [M,C,H,W].
 
         Both are resized to 672x1344 and cut into 18 tiles; the result is the mean, over tiles and channels, of the
-        length of the four numbers.
+        Euclidean norm of the regressor's four outputs.
         """
         self.weights = {name: value.to(predicted.device) for name, value in self.weights.items()}  # copies only once
-        # in half precision the result would be lost: the first layer sums 100,352 products
+        # Half precision is too coarse here, because the first layer sums 100,352 products.
         with torch.autocast(predicted.device.type, enabled=False):
-            tiles = torch.stack([_tiles(predicted.float()), _tiles(true.float())], 3)  # [M,18,C,2,224*224]
+            tiles = torch.stack(
+                [_cut_into_tiles(predicted.float()), _cut_into_tiles(target.float())], 3
+            )  # [M,18,C,2,224*224]
             x = tiles.flatten(0, 2).flatten(1)
             for layer in (0, 2, 4):
-                weight, bias = (self.weights[f"fc.{layer}.{kind}"] for kind in ("weight", "bias"))
+                weight = self.weights[f"fc.{layer}.weight"]
+                bias = self.weights[f"fc.{layer}.bias"]
                 x = F.linear(x if layer == 0 else x.relu(), weight, bias)
             lengths = x.norm(dim=1)
-        mean: Tensor = lengths.view(len(predicted), GRID[0] * GRID[1] * predicted.shape[1]).mean(1)
+        mean: Tensor = lengths.view(len(predicted), TILE_GRID[0] * TILE_GRID[1] * predicted.shape[1]).mean(1)
         return mean
 
 
-def _tiles(maps: Tensor) -> Tensor:
+def _cut_into_tiles(maps: Tensor) -> Tensor:
     """Maps [M,C,H,W] -> tiles, row by row, [M,18,C,224*224]."""
-    rows, columns = GRID
-    resized = F.interpolate(maps, size=(rows * TILE, columns * TILE), mode="bilinear", align_corners=False)
-    cut = resized.view(*maps.shape[:2], rows, TILE, columns, TILE).permute(0, 2, 4, 1, 3, 5)
-    return cut.reshape(len(maps), rows * columns, maps.shape[1], TILE * TILE)
+    rows, columns = TILE_GRID
+    resized = F.interpolate(maps, size=(rows * TILE_SIZE, columns * TILE_SIZE), mode="bilinear", align_corners=False)
+    tiles = resized.view(*maps.shape[:2], rows, TILE_SIZE, columns, TILE_SIZE).permute(0, 2, 4, 1, 3, 5)
+    return tiles.reshape(len(maps), rows * columns, maps.shape[1], TILE_SIZE * TILE_SIZE)

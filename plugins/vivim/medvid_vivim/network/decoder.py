@@ -12,7 +12,7 @@ from medvid_vivim.network.segformer import init_segformer
 
 
 class Projection(nn.Module):
-    """A stage's linear map to the decoder's width."""
+    """The linear projection of one encoder level to the decoder's width."""
 
     def __init__(self, channels: int, width: int) -> None:
         super().__init__()
@@ -30,18 +30,18 @@ def _is_plain_projection(layer: nn.Module) -> bool:
 
 
 class Decoder(nn.Module):
-    """Bring all stages to the grid of the first and fuse them.
+    """Resizes all encoder levels to the resolution of the first, and fuses them.
 
-    As published: project every stage to E channels, resize, concatenate (last stage first), 1x1 convolution from 4E
+    As published: project every level to E channels, resize, concatenate (last level first), 1x1 convolution from 4E
     to E, batch norm, ReLU, dropout. Projecting, fusing and resizing are all linear and resizing acts on each channel
-    alone, so we fuse before resizing, and multiply the two weight matrices of a stage before they meet the pixels. The
+    alone, so we fuse before resizing, and multiply the two weight matrices of a level before applying them. The
     result is the same up to rounding, with a small fraction of the arithmetic.
 
     Args:
-        widths: channels of each stage.
+        widths: channels of each level.
         width: E.
         dropout: dropout of the fused features.
-        map_dropout: dropout of each projected and resized stage, in training, applied to the whole batch with
+        map_dropout: dropout of each projected and resized level, in training, applied to the whole batch with
             probability 1/2; it lies between the two linear maps, which are then computed as published.
         channel_dropout: dropout of whole channels of the fused features, applied last.
     """
@@ -64,14 +64,14 @@ class Decoder(nn.Module):
         self.channel_dropout = nn.Dropout2d(channel_dropout)
         self.apply(init_segformer)
 
-    def forward(self, stages: Sequence[Tensor]) -> Tensor:
-        """Features [M,C_i,h_i,w_i] of all stages -> [M,E,h_0,w_0]."""
+    def forward(self, levels: Sequence[Tensor]) -> Tensor:
+        """Features [M,C_i,h_i,w_i] of all levels -> [M,E,h_0,w_0]."""
         if (self.training and self.map_dropout) or not self._can_fuse_first():
-            normalised = self.batch_norm(self._in_published_order(stages))
+            normalised = self.batch_norm(self._resize_then_fuse(levels))
         elif self._can_fold_norm():
-            normalised = self._fused_first(stages)
+            normalised = self._fuse_then_resize(levels)
         else:
-            normalised = self.batch_norm(self._fused_first(stages))
+            normalised = self.batch_norm(self._fuse_then_resize(levels))
         return cast(Tensor, self.channel_dropout(self.dropout(self.relu(normalised))))
 
     def _can_fuse_first(self) -> bool:
@@ -85,12 +85,12 @@ class Decoder(nn.Module):
         norm = self.batch_norm
         return type(norm) is nn.BatchNorm2d and norm.affine and norm.track_running_stats and not norm.training
 
-    def _in_published_order(self, stages: Sequence[Tensor]) -> Tensor:
-        """Projected, resized, perhaps dropped, fused."""
+    def _resize_then_fuse(self, levels: Sequence[Tensor]) -> Tensor:
+        """Compute in the published order: project, resize, apply ``map_dropout`` in training, and fuse."""
         maps = []
-        for x, layer in zip(stages, self.linear_c, strict=True):
-            y = resized(layer(x), stages[0])
-            maps.append(self._drop_at_random(y) if self.training and self.map_dropout else y)
+        for level, layer in zip(levels, self.linear_c, strict=True):
+            projected = resized(layer(level), levels[0])
+            maps.append(self._drop_at_random(projected) if self.training and self.map_dropout else projected)
         return cast(Tensor, self.linear_fuse(torch.cat(maps[::-1], 1)))
 
     def _drop_at_random(self, maps: Tensor) -> Tensor:
@@ -98,21 +98,23 @@ class Decoder(nn.Module):
         is_dropped = torch.rand((), device=maps.device) < 0.5
         if maps.is_cpu:
             return F.dropout(maps, self.map_dropout) if is_dropped else maps
-        return torch.where(is_dropped, F.dropout(maps, self.map_dropout), maps)  # without asking the GPU
+        # On a GPU, branching on the random value would force a synchronisation.
+        return torch.where(is_dropped, F.dropout(maps, self.map_dropout), maps)
 
-    def _fused_first(self, stages: Sequence[Tensor]) -> Tensor:
-        """Fused before resizing, by one matrix [E,C_i] for each stage; with the batch norm if that can be folded."""
-        # the convolution sees the last stage first
-        fuse = self.linear_fuse.weight.flatten(1).chunk(len(self.linear_c), dim=1)[::-1]
+    def _fuse_then_resize(self, levels: Sequence[Tensor]) -> Tensor:
+        """Fuse with one matrix [E,C_i] per level, then resize. The batch norm is folded in where that is possible."""
+        # The fusing convolution's input channels begin with the last level.
+        fuse_weights = self.linear_fuse.weight.flatten(1).chunk(len(self.linear_c), dim=1)[::-1]
         projections = [cast(Projection, layer).proj for layer in self.linear_c]
-        weights = [w @ p.weight for w, p in zip(fuse, projections, strict=True)]
-        bias = torch.stack([w @ p.bias for w, p in zip(fuse, projections, strict=True)]).sum(0)
+        pairs = list(zip(fuse_weights, projections, strict=True))
+        weights = [fuse_weight @ projection.weight for fuse_weight, projection in pairs]
+        bias = torch.stack([fuse_weight @ projection.bias for fuse_weight, projection in pairs]).sum(0)
         if self._can_fold_norm():
             norm = self.batch_norm
             scale = norm.weight * torch.rsqrt(cast(Tensor, norm.running_var) + norm.eps)
-            weights = [scale[:, None] * w for w in weights]
+            weights = [scale[:, None] * weight for weight in weights]
             bias = scale * (bias - cast(Tensor, norm.running_mean)) + norm.bias
-        fused = F.conv2d(stages[0], weights[0][:, :, None, None], bias)
-        for x, weight in zip(stages[1:], weights[1:], strict=True):
-            fused += resized(F.conv2d(x, weight[:, :, None, None]), fused)
+        fused = F.conv2d(levels[0], weights[0][:, :, None, None], bias)
+        for level, weight in zip(levels[1:], weights[1:], strict=True):
+            fused += resized(F.conv2d(level, weight[:, :, None, None]), fused)
         return fused

@@ -15,7 +15,7 @@ def count_edge_channels(config: VivimConfig) -> int:
 
 
 def build_edge_head(config: VivimConfig, width: int) -> nn.Module:
-    """Features of one level [M,C,h,w] -> edge logits [M,1,h,w], or [M,2,h,w] of no edge and edge."""
+    """Build the head that maps features [M,C,h,w] to edge logits [M,1,h,w], or to [M,2,h,w] for no edge and edge."""
     if config.edge_head == "released":
         return nn.Conv2d(width, 1, 1)
     # the paper specifies only three convolutional layers; the sizes are ours

@@ -1,4 +1,4 @@
-"""Vivim's Mamba layer: the spatio-temporal mixer and a feed-forward layer that keeps detail."""
+"""Vivim's Mamba layer (spatio-temporal mixer and detail-specific feed-forward layer), and the temporal stage."""
 
 import math
 from collections.abc import Sequence
@@ -11,7 +11,10 @@ from medvid_core.errors import ConfigError
 from medvid_scan import BidirectionalMixer, MambaMixer, SpatioTemporalMixer
 from medvid_standard.layers import AliasedModule, TemporalStage
 from medvid_vivim.config import VivimConfig
-from medvid_vivim.network.segformer import EPS, DropPath, Grid, GridConv, drop_path_rate, on_grid
+from medvid_vivim.network.segformer import LAYER_NORM_EPS, DropPath, Grid, GridConv, drop_path_rate, reshape_to_grid
+
+_STAGE_STEP_BIAS = -1.0
+"""The initial bias of the temporal stage's step sizes, which then start near softplus(-1) = 0.31."""
 
 
 class DetailFFN(nn.Module):
@@ -42,7 +45,8 @@ class ClipAttention(nn.Module):
     def forward(self, tokens: Tensor, frames: int) -> Tensor:
         """Tokens [B,L,C] -> [B,L,C]."""
         query, key, value = self.in_proj(tokens).unflatten(2, (3, self.heads, -1)).permute(2, 0, 3, 1, 4)
-        return cast(Tensor, self.out_proj(F.scaled_dot_product_attention(query, key, value).transpose(1, 2).flatten(2)))
+        attended = F.scaled_dot_product_attention(query, key, value)
+        return cast(Tensor, self.out_proj(attended.transpose(1, 2).flatten(2)))
 
 
 class MambaLayer(nn.Module):
@@ -51,7 +55,7 @@ class MambaLayer(nn.Module):
     def __init__(self, config: VivimConfig, width: int, drop_path: float = 0.0) -> None:
         super().__init__()
         self.width = width
-        self.norm1 = nn.LayerNorm(width, eps=EPS)
+        self.norm1 = nn.LayerNorm(width, eps=LAYER_NORM_EPS)
         self.mamba: nn.Module
         if config.mixer == "attention":
             self.mamba = ClipAttention(width)
@@ -59,7 +63,7 @@ class MambaLayer(nn.Module):
             sizes = (config.state_size, config.conv_width, config.expansion)
             self.mamba = SpatioTemporalMixer(width, *sizes, None, config.frames, config.scan_backend, config.scans)
         self.drop_path = DropPath(drop_path)
-        self.norm2 = nn.LayerNorm(width, eps=EPS)
+        self.norm2 = nn.LayerNorm(width, eps=LAYER_NORM_EPS)
         self.mlp = DetailFFN(width)
         self.apply(init_mamba)
 
@@ -67,35 +71,39 @@ class MambaLayer(nn.Module):
         """[B,C,T,h,w] -> [B,C,T,h,w]."""
         grid = (x.shape[2], x.shape[3], x.shape[4])
         tokens = x.flatten(2).transpose(1, 2)
-        chunks = self.mamba.frames if isinstance(self.mamba, SpatioTemporalMixer) else None
-        if chunks and tokens.shape[1] % chunks:
+        num_chunks = self.mamba.frames if isinstance(self.mamba, SpatioTemporalMixer) else None
+        if num_chunks and tokens.shape[1] % num_chunks:
             raise ConfigError(
-                f"The spatial-first scan cuts {tokens.shape[1]} tokens in {chunks} equal chunks, which is impossible. "
+                f"The spatial-first scan cuts {tokens.shape[1]} tokens in {num_chunks} equal chunks, "
+                "which is impossible. "
                 "Set model.frames=null to follow the clip, or choose a clip length that is a multiple."
             )
         tokens = tokens + self.drop_path(self.mamba(self.norm1(tokens), grid[0]))
         tokens = tokens + self.drop_path(self.mlp(self.norm2(tokens), grid))
-        return on_grid(tokens, *grid)
+        return reshape_to_grid(tokens, *grid)
 
 
-def mamba_stages(config: VivimConfig, widths: Sequence[int]) -> nn.ModuleList:
-    """Return the Mamba layers of each stage, given its channels. Of fewer than four stages, the first are missing."""
-    rate, layers = config.mamba_drop_path, sum(config.mamba_depths)
-    # each layer sits in a Sequential of its own, as in the original's checkpoints (stages.i.j.0)
-    return nn.ModuleList(
-        nn.Sequential(
-            *(
-                nn.Sequential(MambaLayer(config, width, drop_path_rate(rate, _rate_at(config, stage, layer), layers)))
-                for layer in range(config.mamba_depths[stage])
-            )
-        )
-        for stage, width in enumerate(widths, len(config.mamba_depths) - len(widths))
-    )
+def build_mamba_levels(config: VivimConfig, widths: Sequence[int]) -> nn.ModuleList:
+    """Build the Mamba layers of each encoder level, given the levels' channels.
+
+    An encoder with fewer than four levels uses the last entries of ``config.mamba_depths``.
+    """
+    num_layers = sum(config.mamba_depths)
+    first_level = len(config.mamba_depths) - len(widths)
+    levels = nn.ModuleList()
+    for level, width in enumerate(widths, first_level):
+        layers = nn.Sequential()
+        for layer in range(config.mamba_depths[level]):
+            drop_path = drop_path_rate(config.mamba_drop_path, _get_drop_path_index(config, level, layer), num_layers)
+            # Each layer is wrapped in a Sequential, to match the keys of the original's checkpoints (stages.i.j.0).
+            layers.append(nn.Sequential(MambaLayer(config, width, drop_path)))
+        levels.append(layers)
+    return levels
 
 
-def over_clips(layers: nn.Module, maps: Tensor, frames: int) -> Tensor:
-    """Apply the Mamba layers of a stage to the maps of all frames, [B*T,C,h,w] -> [B*T,C,h,w]."""
-    mixed: Tensor = layers(maps.view(-1, frames, *maps.shape[1:]).transpose(1, 2))
+def apply_over_clips(layers: nn.Module, maps: Tensor, num_frames: int) -> Tensor:
+    """Apply the Mamba layers of one level to the maps of all frames, [B*T,C,h,w] -> [B*T,C,h,w]."""
+    mixed: Tensor = layers(maps.view(-1, num_frames, *maps.shape[1:]).transpose(1, 2))
     return mixed.transpose(1, 2).flatten(0, 1)
 
 
@@ -108,7 +116,7 @@ class CausalScan(MambaMixer):
 
 
 class BidirectionalScan(BidirectionalMixer):
-    """The mixer of a `MambaStage` that looks ahead."""
+    """The mixer of a non-causal `MambaStage`, which also uses later frames."""
 
     def forward(self, tokens: Tensor, frames: int, real: Tensor | None = None) -> Tensor:  # type: ignore[override]
         """Tokens [B,T,C] -> [B,T,C]. Frames that are not ``real`` [B,T] are skipped."""
@@ -116,30 +124,35 @@ class BidirectionalScan(BidirectionalMixer):
 
 
 class MambaStage(TemporalStage, AliasedModule):
-    """A temporal stage whose mixer is found, called and replaced like that of a `MambaLayer`."""
+    """Temporal refinement with a Mamba mixer.
+
+    As in `MambaLayer`, the mixer is available as ``mamba`` and takes the number of frames. Code that replaces the
+    mixers of a network therefore works for both.
+    """
 
     ALIASES: ClassVar = {"mamba": "mixer"}
 
     def mix(self, tokens: Tensor, real: Tensor) -> Tensor:
-        """Tokens [B,T,C] -> [B,T,C]. A replacement of the scan gets zeros for padding."""
+        """Tokens [B,T,C] -> [B,T,C]. A bidirectional scan skips padding; any other mixer gets zeros in its place."""
         if isinstance(self.mixer, BidirectionalScan):
             return cast(Tensor, self.mixer(tokens, tokens.shape[1], real))
         return cast(Tensor, self.mixer(tokens * real[..., None], tokens.shape[1]))
 
 
 def build_temporal_stage(config: VivimConfig) -> TemporalStage:
-    """Return the stage whose scan follows each place through the video. The scan chooses its own backend."""
-    mixer = (CausalScan if config.causal else BidirectionalScan)(TemporalStage.WIDTH, d_state=8, expand=1)
-    for branch in mixer.branches:  # with Mamba's own small steps, the state would grow for hundreds of frames
-        nn.init.constant_(mixer.get_parameter(f"dt_proj{branch}.bias"), -1.0)
+    """Build the temporal stage, which scans each spatial position through time. The scan selects its own backend."""
+    mixer_class = CausalScan if config.causal else BidirectionalScan
+    mixer = mixer_class(TemporalStage.WIDTH, d_state=8, expand=1)
+    for branch in mixer.branches:  # with Mamba's default small steps, the state would grow for hundreds of frames
+        nn.init.constant_(mixer.get_parameter(f"dt_proj{branch}.bias"), _STAGE_STEP_BIAS)
     return MambaStage(mixer, config.causal)
 
 
-def _rate_at(config: VivimConfig, stage: int, layer: int) -> int:
-    """Index of a Mamba layer's drop-path rate among the rates of all layers."""
+def _get_drop_path_index(config: VivimConfig, level: int, layer: int) -> int:
+    """Return the index of a Mamba layer's drop-path rate among the rates of all layers."""
     if config.mamba_drop_path_by == "stage":
-        return min(stage, sum(config.mamba_depths) - 1)
-    return sum(config.mamba_depths[:stage]) + layer
+        return min(level, sum(config.mamba_depths) - 1)
+    return sum(config.mamba_depths[:level]) + layer
 
 
 def init_mamba(module: nn.Module) -> None:

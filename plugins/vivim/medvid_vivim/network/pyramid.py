@@ -10,11 +10,11 @@ from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import Pyramid, StageState, UpPath, Video, as_batch, resized
 from medvid_vivim.config import VivimConfig
-from medvid_vivim.network.details import Motion, add_to_frames, over_time
+from medvid_vivim.network.details import MotionUNet, add_to_frames, compute_temporal_statistics
 from medvid_vivim.network.edge import EDGE_OUTPUT, build_edge_head, count_edge_channels
-from medvid_vivim.network.mamba import MambaLayer, build_temporal_stage, mamba_stages, over_clips
+from medvid_vivim.network.mamba import MambaLayer, apply_over_clips, build_mamba_levels, build_temporal_stage
 
-NOT_CAUSAL = (
+NOT_CAUSAL_MESSAGE = (
     "This Vivim is not causal and cannot stream. Use medvid-run predict, or train it with preset=auto "
     "model.causal=true."
 )
@@ -27,11 +27,11 @@ class ClipMaximum(nn.Module):
         super().__init__()
         self.projection = nn.Linear(width, width)
 
-    def forward(self, maps: Tensor, frames: int) -> Tensor:
+    def forward(self, maps: Tensor, num_frames: int) -> Tensor:
         """[B*T,C,h,w] -> [B*T,C,h,w]. The channels stay last in memory."""
-        clips = torch.unflatten(maps.permute(0, 2, 3, 1), 0, (-1, frames))
-        gathered: Tensor = clips + self.projection(clips.amax(1, keepdim=True))
-        return gathered.flatten(0, 1).permute(0, 3, 1, 2)
+        clips = torch.unflatten(maps.permute(0, 2, 3, 1), 0, (-1, num_frames))
+        combined: Tensor = clips + self.projection(clips.amax(1, keepdim=True))
+        return combined.flatten(0, 1).permute(0, 3, 1, 2)
 
 
 class ClipStatistics(nn.Module):
@@ -42,23 +42,27 @@ class ClipStatistics(nn.Module):
         convolution = nn.Conv2d(2 * width, width, 3, padding=1, bias=False)
         self.layers = nn.Sequential(convolution, nn.BatchNorm2d(width), nn.ReLU(inplace=True))
 
-    def forward(self, maps: Tensor, real: Tensor) -> Tensor:
-        """Maps [B*T,C,h,w], and which frames are no padding [B,T] -> [B*T,C,h,w]."""
-        statistics = torch.cat(over_time(torch.unflatten(maps, 0, real.shape), real), 1).to(maps.dtype)
-        gathered = self.layers(statistics.contiguous(memory_format=torch.channels_last))
-        return add_to_frames(maps, gathered).contiguous(memory_format=torch.channels_last)
+    def forward(self, maps: Tensor, is_real: Tensor) -> Tensor:
+        """Maps [B*T,C,h,w] -> [B*T,C,h,w]. ``is_real`` [B,T] is False for padding."""
+        statistics = torch.cat(compute_temporal_statistics(torch.unflatten(maps, 0, is_real.shape), is_real), 1).to(
+            maps.dtype
+        )
+        clip_features = self.layers(statistics.contiguous(memory_format=torch.channels_last))
+        return add_to_frames(maps, clip_features).contiguous(memory_format=torch.channels_last)
 
 
 class PyramidVivim(nn.Module):
     """An image encoder, Vivim's Mamba layers over the clip at its four coarsest levels, and U-Net's decoder.
 
-    The Mamba layers lie between encoder and decoder, not within the encoder: its pretrained stages get the input that
-    they were trained on. With a `TemporalStage`, any such layers scan each frame alone, and the stage scans time.
+    The Mamba layers lie between encoder and decoder, not within the encoder, so that its pretrained levels get the
+    input that they were trained on. With a `TemporalStage` (temporal refinement of the masks), any such layers scan
+    each frame independently, and only the temporal stage scans over time.
     """
 
     def __init__(self, config: VivimConfig, output: OutputSpec) -> None:
         super().__init__()
-        self.output_name, self.shuffle_frames = output.name, config.shuffle_frames
+        self.output_name = output.name
+        self.shuffle_frames = config.shuffle_frames
         self.encoder = Pyramid(
             config.encoder,
             config.in_channels,
@@ -70,91 +74,102 @@ class PyramidVivim(nn.Module):
         )
         self.widths = tuple(self.encoder.widths)
         self.width = self.widths[0]
-        self.stages = mamba_stages(config, self.encoder.widths[-len(config.mamba_depths) :])
+        self.stages = build_mamba_levels(config, self.encoder.widths[-len(config.mamba_depths) :])
         if config.mamba_start == "identity":
             for layer in self.stages.modules():
                 if isinstance(layer, MambaLayer):
                     nn.init.zeros_(layer.get_parameter("mamba.out_proj.weight"))
                     nn.init.zeros_(layer.mlp.fc2.weight)
-        self.maxima = nn.ModuleList(map(ClipMaximum, self.encoder.widths if config.clip_maximum else ()))
+        self.maxima = nn.ModuleList()
+        if config.clip_maximum:
+            self.maxima.extend(ClipMaximum(width) for width in self.encoder.widths)
         self.decoder = UpPath(self.encoder.widths)
         self.out = nn.Conv2d(self.encoder.widths[0], len(output.classes), 1)
-        self.statistics = nn.ModuleList(map(ClipStatistics, self.encoder.widths[:-1] if config.clip_statistics else ()))
-        self.motion = Motion(self.encoder.widths[0], self.encoder.widths[0]) if config.clip_statistics else None
+        self.statistics = nn.ModuleList()
+        if config.clip_statistics:
+            self.statistics.extend(ClipStatistics(width) for width in self.encoder.widths[:-1])
+        self.motion = MotionUNet(self.encoder.widths[0], self.encoder.widths[0]) if config.clip_statistics else None
         self.temporal_stage = build_temporal_stage(config) if config.temporal_stage else None
         self.edge_channels = count_edge_channels(config)
-        self.edge_level = max(0, sum(reduction <= 4 for reduction in self.encoder.reductions) - 1)
+        # The edge head reads the coarsest level that has at least a quarter of the frame's resolution.
+        fine_reductions = [reduction for reduction in self.encoder.reductions if reduction <= 4]
+        self.edge_level = max(0, len(fine_reductions) - 1)
         self.edgeocr_cls_head = build_edge_head(config, self.widths[self.edge_level]) if config.edge else None
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """``video`` [B,T,C,H,W] -> logits [B,T,K,H,W] (and ``edge`` logits [B,T,C,H,W])."""
         if self.temporal_stage is not None:
-            return {self.output_name: self._segment_and_follow(batch)}
+            return {self.output_name: self._segment_and_refine(batch)}
         video: Tensor = batch["video"]
-        real = batch.get("frame_real", torch.ones(video.shape[:2], dtype=torch.bool, device=video.device))
+        is_real = batch.get("frame_real", torch.ones(video.shape[:2], dtype=torch.bool, device=video.device))
         if not (self.training and self.shuffle_frames):
-            return self._segment(video, real)
+            return self._segment(video, is_real)
         order = torch.rand(video.shape[1], device=video.device).argsort()
-        outputs = self._segment(video.index_select(1, order), real.index_select(1, order))
+        outputs = self._segment(video.index_select(1, order), is_real.index_select(1, order))
         return {name: logits.index_select(1, order.argsort()) for name, logits in outputs.items()}
 
     def features(self, video: Video) -> Tensor:
-        """Return the decoder's maps [B,T,C,h,w], which the classifier of pixels reads. A temporal stage comes later."""
+        """Return the decoder's maps [B,T,C,h,w], the input of the pixel classifier, before any temporal stage."""
         batch = as_batch(self, video)
         clips = batch["video"]
-        real = batch.get("frame_real", clips.new_ones(clips.shape[:2], dtype=torch.bool))
+        is_real = batch.get("frame_real", clips.new_ones(clips.shape[:2], dtype=torch.bool))
         if self.temporal_stage is None:
-            maps = self._encode(clips, real)[0]
+            maps = self._encode(clips, is_real)[0]
         else:
-            maps = self._encode(clips.flatten(0, 1)[:, None], real.new_ones(real.numel(), 1))[0]
+            maps = self._encode(clips.flatten(0, 1)[:, None], is_real.new_ones(is_real.numel(), 1))[0]
         return torch.unflatten(maps, 0, clips.shape[:2])
 
     def initial_state(self, clips: int) -> StageState:
-        """Return the state before the first frame of a stream. ConfigError: the network is not causal."""
+        """Return the state before the first frame of a stream.
+
+        Raises:
+            ConfigError: the network is not causal.
+        """
         if self.temporal_stage is None or not self.temporal_stage.causal:
-            raise ConfigError(NOT_CAUSAL)
+            raise ConfigError(NOT_CAUSAL_MESSAGE)
         return {}
 
     def step(self, batch: Mapping[str, Any], state: StageState) -> tuple[dict[str, Tensor], StageState]:
         """Segment the next frames of a stream, and return the state after them."""
         state = dict(state)
-        return {self.output_name: self._segment_and_follow(batch, state)}, state
+        return {self.output_name: self._segment_and_refine(batch, state)}, state
 
-    def _segment_and_follow(self, batch: Mapping[str, Any], state: StageState | None = None) -> Tensor:
-        """Segment each frame alone, and let the temporal stage correct the logits."""
+    def _segment_and_refine(self, batch: Mapping[str, Any], state: StageState | None = None) -> Tensor:
+        """Segment each frame independently, and refine the logits with the temporal stage."""
         assert self.temporal_stage is not None
-        video, views = batch["video"], self.temporal_stage.choose_views(batch)
+        video = batch["video"]
+        views = self.temporal_stage.choose_views(batch)
         frames = views.bend(video.flatten(0, 1))[:, None]
         outputs = self._segment(frames, frames.new_ones(frames.shape[:2], dtype=torch.bool))
-        single = views.unbend(outputs[self.output_name][:, 0])
+        frame_logits = views.unbend(outputs[self.output_name][:, 0])
         logits: Tensor = self.temporal_stage(
-            video, torch.unflatten(single, 0, video.shape[:2]), batch.get("frame_real"), state
+            video, torch.unflatten(frame_logits, 0, video.shape[:2]), batch.get("frame_real"), state
         )
         return logits
 
-    def _segment(self, video: Tensor, real: Tensor) -> dict[str, Tensor]:
-        features, levels = self._encode(video, real)
+    def _segment(self, video: Tensor, is_real: Tensor) -> dict[str, Tensor]:
+        features, levels = self._encode(video, is_real)
         outputs = {self.output_name: resize_to_clips(self.out(features), video)}
         if self.edgeocr_cls_head is not None:
             outputs[EDGE_OUTPUT] = resize_to_clips(self.edgeocr_cls_head(levels[self.edge_level]), video)
         return outputs
 
-    def _encode(self, video: Tensor, real: Tensor) -> tuple[Tensor, list[Tensor]]:
-        """Return the maps [B*T,C,h,w] of the decoder, and those of the levels that it has read."""
+    def _encode(self, video: Tensor, is_real: Tensor) -> tuple[Tensor, list[Tensor]]:
+        """Return the decoder's output maps [B*T,C,h,w], and its input maps at each encoder level."""
         levels = self.encoder(video.flatten(0, 1))
         for level, maximum in enumerate(self.maxima):
             levels[level] = maximum(levels[level], video.shape[1])
         for level, statistics in enumerate(self.statistics):
-            levels[level] = statistics(levels[level], real)
+            levels[level] = statistics(levels[level], is_real)
         for level, layers in enumerate(self.stages, len(levels) - len(self.stages)):
-            levels[level] = over_clips(layers, levels[level], video.shape[1])
+            levels[level] = apply_over_clips(layers, levels[level], video.shape[1])
         features: Tensor = self.decoder(levels)
         if self.motion is not None:
-            features = add_to_frames(features, self.motion(torch.unflatten(features, 0, real.shape), real))
+            features = add_to_frames(features, self.motion(torch.unflatten(features, 0, is_real.shape), is_real))
         return features, levels
 
 
 def resize_to_clips(logits: Tensor, video: Tensor) -> Tensor:
-    """[B*T,K,h,w] -> [B,T,K,H,W] of the video."""
+    """Resize logits [B*T,K,h,w] to the video's resolution, and group them into clips [B,T,K,H,W]."""
     logits = resized(logits.contiguous(), video)
     return logits.view(*video.shape[:2], *logits.shape[1:])

@@ -15,7 +15,7 @@ from medvid_core.errors import ConfigError
 from medvid_scan import depthwise_conv
 from medvid_vivim.config import VivimConfig
 
-EPS = 1e-5
+LAYER_NORM_EPS = 1e-5
 
 Grid = tuple[int, int, int]
 """Grid of a clip's tokens: T, h, w."""
@@ -32,21 +32,21 @@ class DropPath(nn.Module):
         """[M, ...] -> [M, ...]."""
         if not self.training or self.probability == 0:
             return residual
-        keep = 1 - self.probability
-        kept = residual.new_empty(residual.shape[0], *[1] * (residual.dim() - 1)).bernoulli_(keep)
-        return residual * (kept / keep)
+        keep_probability = 1 - self.probability
+        keep_mask = residual.new_empty(residual.shape[0], *[1] * (residual.dim() - 1)).bernoulli_(keep_probability)
+        return residual * (keep_mask / keep_probability)
 
     def extra_repr(self) -> str:
         """Show the probability in the module's text."""
         return f"{self.probability:.4f}"
 
 
-def drop_path_rate(last: float, block: int, blocks: int) -> float:
-    """Probability of a block, rising linearly from 0 at the first to `last` at the last."""
-    return last * block / max(1, blocks - 1)
+def drop_path_rate(final_rate: float, block_index: int, num_blocks: int) -> float:
+    """Return a block's drop-path probability, which rises linearly from 0 at the first block to ``final_rate``."""
+    return final_rate * block_index / max(1, num_blocks - 1)
 
 
-def on_grid(tokens: Tensor, *grid: int) -> Tensor:
+def reshape_to_grid(tokens: Tensor, *grid: int) -> Tensor:
     """Lay tokens [M,L,C] out on their grid, without copying: [M,C,*grid] where the product of `grid` is L."""
     return tokens.transpose(1, 2).view(tokens.shape[0], tokens.shape[2], *grid)
 
@@ -57,7 +57,7 @@ class PatchEmbedding(nn.Module):
     def __init__(self, in_channels: int, width: int, kernel: int, stride: int) -> None:
         super().__init__()
         self.proj = nn.Conv2d(in_channels, width, kernel, stride, padding=kernel // 2)
-        self.layer_norm = nn.LayerNorm(width, eps=EPS)
+        self.layer_norm = nn.LayerNorm(width, eps=LAYER_NORM_EPS)
 
     def forward(self, x: Tensor) -> tuple[Tensor, int, int]:
         """Embed frames."""
@@ -78,7 +78,7 @@ class EfficientSelfAttention(nn.Module):
         self.value = nn.Linear(width, width)
         if reduction > 1:
             self.sr = nn.Conv2d(width, width, reduction, reduction)
-            self.layer_norm = nn.LayerNorm(width, eps=EPS)
+            self.layer_norm = nn.LayerNorm(width, eps=LAYER_NORM_EPS)
 
     def forward(self, tokens: Tensor, height: int, width: int) -> Tensor:
         """Tokens [M,h*w,C] -> [M,h*w,C]."""
@@ -89,14 +89,14 @@ class EfficientSelfAttention(nn.Module):
                     f"Frames are too small: a grid of {height}x{width} cannot be reduced by {self.reduction} "
                     "(model.reductions). Frames of at least 32x32 pixels work with the default ones (clip.size)."
                 )
-            grid = on_grid(tokens, height, width)
+            grid = reshape_to_grid(tokens, height, width)
             context = self.layer_norm(self.sr(grid).flatten(2).transpose(1, 2))
-        q, k, v = (
-            self._by_head(layer(x)) for layer, x in ((self.query, tokens), (self.key, context), (self.value, context))
-        )
-        return F.scaled_dot_product_attention(q, k, v).transpose(1, 2).flatten(2)
+        query = self._split_heads(self.query(tokens))
+        key = self._split_heads(self.key(context))
+        value = self._split_heads(self.value(context))
+        return F.scaled_dot_product_attention(query, key, value).transpose(1, 2).flatten(2)
 
-    def _by_head(self, x: Tensor) -> Tensor:
+    def _split_heads(self, x: Tensor) -> Tensor:
         """[M,L,C] -> [M,heads,L,C/heads]."""
         return x.view(*x.shape[:2], self.heads, -1).transpose(1, 2)
 
@@ -147,10 +147,10 @@ class SegformerLayer(nn.Module):
 
     def __init__(self, width: int, heads: int, reduction: int, drop_path: float = 0.0) -> None:
         super().__init__()
-        self.layer_norm_1 = nn.LayerNorm(width, eps=EPS)
+        self.layer_norm_1 = nn.LayerNorm(width, eps=LAYER_NORM_EPS)
         self.attention = Attention(width, heads, reduction)
         self.drop_path = DropPath(drop_path)
-        self.layer_norm_2 = nn.LayerNorm(width, eps=EPS)
+        self.layer_norm_2 = nn.LayerNorm(width, eps=LAYER_NORM_EPS)
         self.mlp = MixFFN(width)
 
     def forward(self, tokens: Tensor, height: int, width: int) -> Tensor:
@@ -160,18 +160,20 @@ class SegformerLayer(nn.Module):
 
 
 class MixTransformer(nn.Module):
-    """Patch embeddings and blocks of the four stages. Vivim puts its Mamba layers between them.
+    """Patch embeddings and blocks of the four encoder levels. Vivim puts its Mamba layers between them.
 
-    SegFormer's norm at the end of a stage is left out, as in the original Vivim.
+    SegFormer's layer norm at the end of each level is omitted, as in the original Vivim.
     """
 
     def __init__(self, config: VivimConfig) -> None:
         super().__init__()
-        widths, depths = config.stage_widths, config.stage_depths
-        inputs = (config.in_channels, *widths[:-1])
-        shapes = ((7, 4), (3, 2), (3, 2), (3, 2))  # kernel and stride
+        widths = config.level_widths
+        depths = config.level_depths
+        input_widths = (config.in_channels, *widths[:-1])
+        kernels_and_strides = ((7, 4), (3, 2), (3, 2), (3, 2))
         self.patch_embeddings = nn.ModuleList(
-            PatchEmbedding(c, width, *shape) for c, width, shape in zip(inputs, widths, shapes, strict=True)
+            PatchEmbedding(in_channels, width, kernel, stride)
+            for in_channels, width, (kernel, stride) in zip(input_widths, widths, kernels_and_strides, strict=True)
         )
         rates = (drop_path_rate(config.encoder_drop_path, block, sum(depths)) for block in range(sum(depths)))
         self.block = nn.ModuleList(
@@ -180,14 +182,14 @@ class MixTransformer(nn.Module):
         )
         self.apply(init_segformer)
 
-    def forward(self, x: Tensor, stage: int, added: Tensor | None = None) -> Tensor:
-        """One stage: [M,C,H,W] -> [M,C',h,w]; tokens [M,h*w,C'] may be added to those of the patches."""
-        tokens, height, width = self.patch_embeddings[stage](x)
-        if added is not None:
-            tokens = tokens + added
-        for layer in cast(nn.ModuleList, self.block[stage]):
+    def forward(self, x: Tensor, level: int, extra_tokens: Tensor | None = None) -> Tensor:
+        """Run one level, [M,C,H,W] -> [M,C',h,w]. ``extra_tokens`` [M,h*w,C'] are added to the patch embeddings."""
+        tokens, height, width = self.patch_embeddings[level](x)
+        if extra_tokens is not None:
+            tokens = tokens + extra_tokens
+        for layer in cast(nn.ModuleList, self.block[level]):
             tokens = layer(tokens, height, width)
-        return on_grid(tokens, height, width)
+        return reshape_to_grid(tokens, height, width)
 
 
 def init_segformer(module: nn.Module) -> None:
