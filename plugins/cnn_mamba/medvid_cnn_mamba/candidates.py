@@ -1,4 +1,9 @@
-"""The pretrained starts, and the networks that ``preset=auto`` chooses from. Imports no torch."""
+"""Pretrained weights, and the candidate networks that ``preset=auto`` chooses from. Imports no torch.
+
+A candidate is a network configuration with its training settings and its estimated cost in time and memory. Candidates
+are listed in order of preference. A network has up to two paths: an image encoder for the appearance of each frame,
+and a small motion network. "Memory" means a memory bank of normal features, for nearest-neighbour anomaly detection.
+"""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -9,10 +14,14 @@ from medvid_cnn_mamba.config import NO_ENCODER
 from medvid_core.specs import Settings
 from medvid_standard.pretrained import BACKBONES, DINOV2_S, RESNET18, RESNET50
 
-_DINOV2: Settings = {"model.encoder": "vit_small_patch14_dinov2", "model.encoder_size": 224, "clip.size": (224, 224)}
+_DINOV2_SETTINGS: Settings = {
+    "model.encoder": "vit_small_patch14_dinov2",
+    "model.encoder_size": 224,
+    "clip.size": (224, 224),
+}
 
 WEIGHTS = tuple(
-    replace(backbone, source="dinov2", settings=_DINOV2)
+    replace(backbone, source="dinov2", settings=_DINOV2_SETTINGS)
     if backbone is DINOV2_S
     else backbone.with_settings({"model.encoder": backbone.architecture})
     for backbone in BACKBONES
@@ -20,42 +29,48 @@ WEIGHTS = tuple(
 
 CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")
 
-_SHORT_RUN: Settings = {"optimizer.lr": 1e-3, "train.ema": 0.0}
-_FROZEN: Settings = {**_SHORT_RUN, "model.frozen": True, "model.linear_probe": True, "augment.preset": "none"}
-_MOTION: Settings = {**_SHORT_RUN, "optimizer.lr": 3e-3, "model.motion": True, "model.width": 64}
+_SHORT_RUN_SETTINGS: Settings = {"optimizer.lr": 1e-3, "train.ema": 0.0}
+_FROZEN_SETTINGS: Settings = {
+    **_SHORT_RUN_SETTINGS,
+    "model.frozen": True,
+    "model.linear_probe": True,
+    "augment.preset": "none",
+}
+_MOTION_SETTINGS: Settings = {**_SHORT_RUN_SETTINGS, "optimizer.lr": 3e-3, "model.motion": True, "model.width": 64}
 
-_SAME_CLIPS: Settings = {"augment.preset": "none", "clip.sampling": "all"}
-_MEMORY: Settings = {"loss.name": "normal-only", "train.max_steps": 0, **_SAME_CLIPS}
+_FIXED_CLIP_SETTINGS: Settings = {"augment.preset": "none", "clip.sampling": "all"}
+_MEMORY_SETTINGS: Settings = {"loss.name": "normal-only", "train.max_steps": 0, **_FIXED_CLIP_SETTINGS}
 
-_SLOW_CONTENT: Settings = {"optimizer.lr_scale": {"frames.project.*": 0.02}}
-"""Where the temporal layers read frozen features too, these must come in slowly, or they drown the motion."""
+_SLOW_APPEARANCE_SETTINGS: Settings = {"optimizer.lr_scale": {"frames.project.*": 0.02}}
+"""A low learning rate for the projection of frozen appearance features, which would otherwise mask the motion."""
 
-_ENCODERS = (("DINOv2-S", DINOV2_S, (224,), 4.4), ("ResNet-18", RESNET18, (112, 160, 224), 1.6))
+_CLIP_TASK_ENCODERS = (("DINOv2-S", DINOV2_S, (224,), 4.4), ("ResNet-18", RESNET18, (112, 160, 224), 1.6))
 """The name, weights, frame sizes and cost of each frozen encoder."""
 
-_ENCODERS_OF_ALL_FRAMES = (
+_FRAME_TASK_ENCODERS = (
     ("DINOv2-S", DINOV2_S, (168,), 4.4, {"model.encoder_size": 168}),
     ("DINOv2-S at 224 pixels", DINOV2_S, (224,), 4.4, {"model.encoder_size": 224}),  # for users who set that size
     ("ResNet-18", RESNET18, (112, 160, 224), 1.6, dict[str, int]()),
 )
-"""The same, with further settings, for classes of frames. These need many frames more than they need large ones."""
+"""The same, plus extra settings, for frame classification, which needs many frames more than large ones."""
 
 _MOTION_SIDES = ((96, 5000), (64, 500))
-"""The frame sizes of the network for motion, each with the steps that the budget must pay for."""
+"""The input sizes of the motion network, each with the number of training steps that the budget must allow."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class CnnCandidate(SpecialCandidate):
-    """A candidate of this plugin. ``choices.py`` selects among them, and ``schedules.py`` counts their work.
+    """A candidate of this plugin. ``choices.py`` selects among them, and ``schedules.py`` estimates their run time.
 
     Attributes:
-        segments: the `Demand.segments` that it is made for, or ``normal`` for anomalies without labels of frames.
-        trained_side: if set, the trained layers read frames of this side beside the frozen encoder, with augmentation.
-            ``cost`` then counts those pixels.
-        encoder_stride: if set, the frozen encoder sees only every n-th frame, and training does not need it.
-        encoder_share: the largest share of the budget that may go into ``encoder_cost``; 0 for the usual one.
-        least_passes: if set, it is never chosen unless the budget pays for ``least_steps``, and for this many passes
-            over the clips as far as twice these steps go.
+        segments: the kind of labelled segments (`Demand.segments`) that it is designed for, or ``normal`` for anomaly
+            detection without frame labels.
+        trained_side: if set, the trained layers read their own augmented frames with this side length, in addition to
+            the frozen encoder's frames. ``cost`` then refers to those pixels.
+        encoder_stride: if set, the frozen encoder processes only every n-th frame, and is not needed in training.
+        encoder_share: the largest fraction of the budget that may be spent on ``encoder_cost``; 0 for the default.
+        least_passes: if set, the candidate is chosen only if the budget allows ``least_steps``, and also this many
+            passes over the clips. The steps for these passes are capped at twice ``least_steps``.
         least_windows: if set, a video with one label is scored on all its windows or, if time is short, on this many.
     """
 
@@ -70,28 +85,44 @@ class CnnCandidate(SpecialCandidate):
 
     @property
     def is_specialised(self) -> bool:
-        """Whether it is made for one kind of segments."""
+        """Whether the candidate is designed for one kind of segments."""
         return bool(self.segments)
 
 
-def implies(settings: Settings) -> Settings:
-    """Return the defaults of a memory or, for a frozen encoder, a sampling that always finds the same features."""
+def get_implied_settings(settings: Settings) -> Settings:
+    """Return the defaults that other settings imply; see `ModelSpec.implies`.
+
+    A memory bank needs no training steps. A frozen encoder gets fixed clips without augmentation, so that its features
+    can be cached.
+    """
     if settings.get("model.anomaly") == "memory":
-        return dict(_MEMORY)
-    frozen = str(settings.get("model.frozen")).lower() == "true" and not settings.get("model.motion_size")
-    return dict(_SAME_CLIPS) if frozen else {}
+        return dict(_MEMORY_SETTINGS)
+    is_frozen = str(settings.get("model.frozen")).lower() == "true"
+    if is_frozen and not settings.get("model.motion_size"):
+        return dict(_FIXED_CLIP_SETTINGS)
+    return {}
 
 
 def describe_variant(config: Settings) -> str:
-    """Say whose design any CNN-Mamba is; see `ModelSpec.variant`."""
+    """State that every configuration of CNN-Mamba is medvid's own design; see `ModelSpec.variant`."""
     return "medvid's own design of CNN-Mamba: the project of that name has published a diagram, but no network"
 
 
-def on_encoder(small: Settings, has_decoder: bool = False) -> tuple[CnnCandidate, ...]:
-    """Return the candidates of a network over frames, given the settings of its small temporal network."""
-    tuned = CnnCandidate(
+def list_encoder_candidates(temporal_settings: Settings, has_decoder: bool = False) -> tuple[CnnCandidate, ...]:
+    """Return the candidates of a model on an image encoder, in order of preference.
+
+    Args:
+        temporal_settings: the settings of the model's temporal network, at its small size.
+        has_decoder: whether the model supports sequence decoders and memory banks, as only CNN-Mamba does.
+    """
+    fine_tuned = CnnCandidate(
         summary="ResNet-18, fine-tuned",
-        settings={**small, **_SHORT_RUN, "optimizer.lr_scale": {"frames.encoder": 0.2}, "train.calibrate": True},
+        settings={
+            **temporal_settings,
+            **_SHORT_RUN_SETTINGS,
+            "optimizer.lr_scale": {"frames.encoder": 0.2},
+            "train.calibrate": True,
+        },
         weights=RESNET18.name,
         sides=(112, 160, 224),
         frames=16,
@@ -100,24 +131,37 @@ def on_encoder(small: Settings, has_decoder: bool = False) -> tuple[CnnCandidate
         least_patients=FEW_PATIENTS,
         memory=0.65,
     )
-    one_path = (
-        _enlarge(tuned),
-        tuned,
-        *_list_frozen(small),
-        from_scratch({"model.encoder": "test_resnet", **small}, 0.75),
+    untrained = make_scratch_candidate({"model.encoder": "test_resnet", **temporal_settings}, 0.75)
+    single_path_candidates = (
+        _switch_to_resnet50(fine_tuned),
+        fine_tuned,
+        *_list_frozen_candidates(temporal_settings),
+        untrained,
     )
-    for_phases = _list_for_phases(small)
-    if not small["model.motion"]:  # the baseline without time
-        return (*for_phases, *one_path, _for_visits(tuned), _for_visits(one_path[-1]))
-    tuned = replace(
-        tuned,
+    segment_candidates = _list_phase_candidates(temporal_settings)
+    if not temporal_settings["model.motion"]:  # the baseline without a temporal network
+        return (
+            *segment_candidates,
+            *single_path_candidates,
+            _configure_for_visits(fine_tuned),
+            _configure_for_visits(untrained),
+        )
+
+    two_path = replace(
+        fine_tuned,
         summary="ResNet-18, fine-tuned, and a network for motion",
-        settings={**tuned.settings, "model.motion_size": 96},
+        settings={**fine_tuned.settings, "model.motion_size": 96},
         span_s=1.0,
     )
-    alone = CnnCandidate(
+    motion_only = CnnCandidate(
         summary="a network for motion, from random weights",
-        settings={**small, **_MOTION, "model.encoder": NO_ENCODER, "model.motion_size": 64, "train.calibrate": True},
+        settings={
+            **temporal_settings,
+            **_MOTION_SETTINGS,
+            "model.encoder": NO_ENCODER,
+            "model.motion_size": 64,
+            "train.calibrate": True,
+        },
         tasks=CLIP_TASKS,
         sides=(64,),
         frames=12,
@@ -126,37 +170,56 @@ def on_encoder(small: Settings, has_decoder: bool = False) -> tuple[CnnCandidate
         least_steps=300,
         memory=0.1,
     )
-    fallbacks = (replace(each, is_fallback=True) for each in one_path)
     if has_decoder:
-        decoded = map(_add_decoder, (*_list_single_frames(for_phases), *_list_for_actions(tuned, alone)))
-        for_instants = map(_look_both_ways, _list_for_actions(tuned, alone))
-        for_phases = [*decoded, *for_instants, *(replace(each, is_fallback=True) for each in for_phases)]
-        for_phases += _list_memories()
-    for_clips = (tuned, *_pair_with_encoders(alone), _for_whole_videos(alone), alone, _for_frames(alone))
-    return (*for_phases, _enlarge(tuned), *for_clips, *fallbacks, _for_visits(tuned), _for_visits(alone))
+        action_candidates = list(_list_action_candidates(two_path, motion_only))
+        segment_candidates = [
+            *map(_add_decoder, _list_single_frame_candidates(segment_candidates)),
+            *map(_add_decoder, action_candidates),
+            *map(_make_bidirectional, action_candidates),
+            *(replace(candidate, is_fallback=True) for candidate in segment_candidates),
+            *_list_memory_candidates(),
+        ]
+    return (
+        *segment_candidates,
+        _switch_to_resnet50(two_path),
+        two_path,
+        *_list_two_path_candidates(motion_only),
+        _configure_for_whole_videos(motion_only),
+        motion_only,
+        _configure_for_frames(motion_only),
+        *(replace(candidate, is_fallback=True) for candidate in single_path_candidates),
+        _configure_for_visits(two_path),
+        _configure_for_visits(motion_only),
+    )
 
 
-def _enlarge(tuned: CnnCandidate) -> CnnCandidate:
+def _switch_to_resnet50(fine_tuned: CnnCandidate) -> CnnCandidate:
     """Return the same network on ResNet-50, for a GPU and many patients."""
     return replace(
-        tuned,
-        summary=tuned.summary.replace("ResNet-18", "ResNet-50"),
+        fine_tuned,
+        summary=fine_tuned.summary.replace("ResNet-18", "ResNet-50"),
         weights=RESNET50.name,
         sides=(160, 224),
         cost=11.0,
         memory=1.9,
-        least_steps=2 * tuned.least_steps,
+        least_steps=2 * fine_tuned.least_steps,
         least_patients=4 * FEW_PATIENTS,
         needs_gpu=True,
     )
 
 
-def _list_for_phases(small: Settings) -> list[CnnCandidate]:
-    """Return temporal layers on the frozen features of frames that lie far apart."""
+def _list_phase_candidates(temporal_settings: Settings) -> list[CnnCandidate]:
+    """Return candidates for long phases: temporal layers on the frozen features of widely spaced frames."""
     return [
         CnnCandidate(
             summary=f"{name}, frozen",
-            settings={**small, **_FROZEN, **size, "model.motion": False, "model.linear_probe": False},
+            settings={
+                **temporal_settings,
+                **_FROZEN_SETTINGS,
+                **size_settings,
+                "model.motion": False,
+                "model.linear_probe": False,
+            },
             weights=weights.name,
             sides=sides,
             frames=128,
@@ -166,17 +229,17 @@ def _list_for_phases(small: Settings) -> list[CnnCandidate]:
             encoder_share=0.65,
             segments="long",
         )
-        for name, weights, sides, cost, size in _ENCODERS_OF_ALL_FRAMES
+        for name, weights, sides, cost, size_settings in _FRAME_TASK_ENCODERS
     ]
 
 
-def _list_single_frames(frozen: Sequence[CnnCandidate]) -> Iterator[CnnCandidate]:
-    """Yield the networks that score each frame alone, and leave time to the decoder."""
-    alone = {**_SHORT_RUN, "model.width": 96, "model.layers": 0, "model.motion": False}
-    trained = {**alone, "clip.per_case": 256}
+def _list_single_frame_candidates(frozen_candidates: Sequence[CnnCandidate]) -> Iterator[CnnCandidate]:
+    """Yield the networks that classify each frame independently, and leave temporal modelling to the decoder."""
+    single_frame_settings = {**_SHORT_RUN_SETTINGS, "model.width": 96, "model.layers": 0, "model.motion": False}
+    trained_settings = {**single_frame_settings, "clip.per_case": 256}
     yield CnnCandidate(
         summary="DINOv2-S, fine-tuned on single frames",
-        settings={**trained, "optimizer.lr_scale": {"frames.encoder": 0.01}},
+        settings={**trained_settings, "optimizer.lr_scale": {"frames.encoder": 0.01}},
         weights=DINOV2_S.name,
         sides=(224,),
         frames=1,
@@ -186,36 +249,44 @@ def _list_single_frames(frozen: Sequence[CnnCandidate]) -> Iterator[CnnCandidate
         memory=1.7,
         segments="long",
     )
-    for each in frozen:
-        summary = f"{each.summary}, with a linear probe of single frames"
-        yield replace(each, summary=summary, settings={**each.settings, **alone}, frames=32, least_steps=1)
-    yield replace(from_scratch({**trained, "model.encoder": "test_resnet"}, 0.75), frames=1, segments="long")
+    for candidate in frozen_candidates:
+        summary = f"{candidate.summary}, with a linear probe of single frames"
+        yield replace(
+            candidate,
+            summary=summary,
+            settings={**candidate.settings, **single_frame_settings},
+            frames=32,
+            least_steps=1,
+        )
+    yield replace(
+        make_scratch_candidate({**trained_settings, "model.encoder": "test_resnet"}, 0.75), frames=1, segments="long"
+    )
 
 
-def _list_for_actions(tuned: CnnCandidate, motion: CnnCandidate) -> Iterator[CnnCandidate]:
-    """Yield the networks that read the looks and the motion of short clips."""
-    yield replace(_enlarge(tuned), segments="short")
-    yield replace(tuned, segments="short")
-    motion = replace(_for_frames(motion), segments="short")
-    own = {key: value for key, value in motion.settings.items() if key != "model.encoder"}
-    for name, weights, sides, cost, size in _ENCODERS_OF_ALL_FRAMES:
+def _list_action_candidates(fine_tuned: CnnCandidate, motion: CnnCandidate) -> Iterator[CnnCandidate]:
+    """Yield candidates for short actions, which use both the appearance and the motion in a clip."""
+    yield replace(_switch_to_resnet50(fine_tuned), segments="short")
+    yield replace(fine_tuned, segments="short")
+    motion = replace(_configure_for_frames(motion), segments="short")
+    motion_settings = {key: value for key, value in motion.settings.items() if key != "model.encoder"}
+    for name, weights, sides, cost, size_settings in _FRAME_TASK_ENCODERS:
         yield replace(
             motion,
             summary=f"{name}, frozen, and a network for motion",
-            settings={**own, **size, **_SLOW_CONTENT, "model.frozen": True},
+            settings={**motion_settings, **size_settings, **_SLOW_APPEARANCE_SETTINGS, "model.frozen": True},
             weights=weights.name,
             sides=sides,
             encoder_cost=cost,
-            trained_side=own["model.motion_size"],
+            trained_side=motion_settings["model.motion_size"],
             encoder_share=0.5,
             least_passes=10,
         )
     yield motion
 
 
-def _list_memories() -> Iterator[CnnCandidate]:
-    """Yield the candidates for anomalies without labels of frames. Without pretrained weights, looks are left out."""
-    settings = {"model.anomaly": "memory", **_MEMORY, "evaluate.frames_alone": 0}
+def _list_memory_candidates() -> Iterator[CnnCandidate]:
+    """Yield memory banks for anomalies without frame labels. The last needs no weights: it uses only motion."""
+    settings = {"model.anomaly": "memory", **_MEMORY_SETTINGS, "evaluate.frames_alone": 0}
     motion = CnnCandidate(
         summary="a memory of normal motion",
         settings={**settings, "model.encoder": NO_ENCODER, "model.motion_size": 64},
@@ -231,11 +302,11 @@ def _list_memories() -> Iterator[CnnCandidate]:
         schedule="medvid_cnn_mamba.schedules:MemorySchedule",
         inspect="medvid_cnn_mamba.choices:prepare_memory",
     )
-    for name, weights, sides, cost, size in _ENCODERS_OF_ALL_FRAMES:
+    for name, weights, sides, cost, size_settings in _FRAME_TASK_ENCODERS:
         yield replace(
             motion,
             summary=f"a memory of normal motion and looks ({name})",
-            settings={**settings, **size, "model.frozen": True},
+            settings={**settings, **size_settings, "model.frozen": True},
             weights=weights.name,
             sides=sides[:1],
             encoder_cost=0.4 * cost,  # only its first layers run
@@ -244,6 +315,7 @@ def _list_memories() -> Iterator[CnnCandidate]:
 
 
 def _add_decoder(base: CnnCandidate) -> CnnCandidate:
+    """Return the candidate followed by a sequence decoder, which smooths its frame classes over a whole recording."""
     return replace(
         base,
         summary=f"{base.summary}, then a decoder of whole recordings",
@@ -253,8 +325,8 @@ def _add_decoder(base: CnnCandidate) -> CnnCandidate:
     )
 
 
-def _look_both_ways(base: CnnCandidate) -> CnnCandidate:
-    """Return a candidate for instants. A turning point, such as end systole, shows only in what follows it."""
+def _make_bidirectional(base: CnnCandidate) -> CnnCandidate:
+    """Return a bidirectional candidate for instants. A turning point, such as end systole, shows only afterwards."""
     return replace(
         base,
         summary=f"{base.summary}, reading clips in both directions",
@@ -263,45 +335,52 @@ def _look_both_ways(base: CnnCandidate) -> CnnCandidate:
     )
 
 
-def _pair_with_encoders(motion: CnnCandidate) -> Iterator[CnnCandidate]:
-    """Yield the network for motion beside each frozen encoder, the best first."""
-    for name, weights, sides, cost in _ENCODERS:
-        own = {key: value for key, value in motion.settings.items() if key not in ("model.encoder", "train.calibrate")}
+def _list_two_path_candidates(motion: CnnCandidate) -> Iterator[CnnCandidate]:
+    """Yield the motion network paired with each frozen encoder, the best pair first."""
+    for name, weights, sides, cost in _CLIP_TASK_ENCODERS:
+        motion_settings = {
+            key: value for key, value in motion.settings.items() if key not in ("model.encoder", "train.calibrate")
+        }
         for side, least_steps in _MOTION_SIDES:
-            for_motion = f"a network for motion at {side} pixels"
-            both = replace(
+            motion_summary = f"a network for motion at {side} pixels"
+            two_path = replace(
                 motion,
-                summary=f"{name}, frozen, and {for_motion}",
-                settings={**own, "model.frozen": True, "model.motion_size": side},
+                summary=f"{name}, frozen, and {motion_summary}",
+                settings={**motion_settings, "model.frozen": True, "model.motion_size": side},
                 weights=weights.name,
                 sides=sides,
                 encoder_cost=cost,
                 trained_side=side,
                 inspect="medvid_cnn_mamba.choices:choose_validation",
                 least_steps=least_steps,
-                encoder_share=0.35,  # the network for motion needs the rest
+                encoder_share=0.35,  # the motion network needs the rest of the budget
                 least_passes=10,
-                least_windows=4,  # with fewer, that network does better alone
+                least_windows=4,  # with fewer windows, the motion network alone is more accurate
             )
-            probed = replace(both, settings={**both.settings, "model.linear_probe": True})
+            with_probe = replace(two_path, settings={**two_path.settings, "model.linear_probe": True})
             for stride in (4, 12):
                 yield replace(
-                    probed,
-                    summary=f"a linear probe of {name} on every {stride}th frame, and {for_motion}",
-                    settings={**probed.settings, "model.probe_stride": stride},
+                    with_probe,
+                    summary=f"a linear probe of {name} on every {stride}th frame, and {motion_summary}",
+                    settings={**with_probe.settings, "model.probe_stride": stride},
                     encoder_stride=stride,
                 )
-            yield _for_frames(replace(both, settings={**both.settings, **_SLOW_CONTENT}))
-            yield _for_whole_videos(replace(probed, settings={**probed.settings, **_SLOW_CONTENT}))
+            yield _configure_for_frames(replace(two_path, settings={**two_path.settings, **_SLOW_APPEARANCE_SETTINGS}))
+            yield _configure_for_whole_videos(
+                replace(with_probe, settings={**with_probe.settings, **_SLOW_APPEARANCE_SETTINGS})
+            )
 
 
-def _for_frames(base: CnnCandidate) -> CnnCandidate:
-    """Return a candidate for the labels of frames. Its clips are long enough to show what came before an event."""
+def _configure_for_frames(base: CnnCandidate) -> CnnCandidate:
+    """Return a candidate for frame labels. Its clips are long enough to show what came before an event."""
     return replace(base, tasks=(), frames=32)
 
 
-def _for_visits(base: CnnCandidate) -> CnnCandidate:
-    """Return a candidate for forecasts. Few patients do no harm, since it counts only as far as it proves itself."""
+def _configure_for_visits(base: CnnCandidate) -> CnnCandidate:
+    """Return a candidate that forecasts a value at the next visit.
+
+    It needs no minimum number of patients, because its forecast is used only as far as it proves useful.
+    """
     return replace(
         base,
         summary=f"{base.summary}, reading each visit beside the earlier values",
@@ -312,8 +391,8 @@ def _for_visits(base: CnnCandidate) -> CnnCandidate:
     )
 
 
-def _for_whole_videos(base: CnnCandidate) -> CnnCandidate:
-    """Return a candidate for long videos. Their frames are taken far apart, so their looks say more than their flow."""
+def _configure_for_whole_videos(base: CnnCandidate) -> CnnCandidate:
+    """Return a candidate for long videos. Their frames are sampled far apart, so appearance matters more than flow."""
     return replace(
         base,
         summary=f"{base.summary}, over whole videos, with attention to the frames that matter",
@@ -324,12 +403,12 @@ def _for_whole_videos(base: CnnCandidate) -> CnnCandidate:
     )
 
 
-def _list_frozen(small: Settings) -> list[CnnCandidate]:
-    """Return linear probes for the labels of videos, and then layers on frozen features for those of frames."""
-    frozen = [
+def _list_frozen_candidates(temporal_settings: Settings) -> list[CnnCandidate]:
+    """Return candidates on a frozen encoder: linear probes for video labels, then temporal layers for frame labels."""
+    frozen_candidates = [
         CnnCandidate(
             summary=f"{name}, frozen",
-            settings={**small, **_FROZEN},
+            settings={**temporal_settings, **_FROZEN_SETTINGS},
             weights=weights.name,
             sides=sides,
             frames=16,
@@ -337,27 +416,27 @@ def _list_frozen(small: Settings) -> list[CnnCandidate]:
             encoder_cost=cost,
             least_steps=300,
         )
-        for name, weights, sides, cost in _ENCODERS
+        for name, weights, sides, cost in _CLIP_TASK_ENCODERS
     ]
-    linear = [
+    probe_candidates = [
         replace(
-            each,
-            summary=f"{each.summary}, with a linear probe alone",
-            settings={**each.settings, "model.motion": False, "train.max_steps": 0},
+            candidate,
+            summary=f"{candidate.summary}, with a linear probe alone",
+            settings={**candidate.settings, "model.motion": False, "train.max_steps": 0},
             tasks=CLIP_TASKS,
             frames=8,
             least_steps=1,
         )
-        for each in frozen
+        for candidate in frozen_candidates
     ]
-    return [*linear, *frozen]
+    return [*probe_candidates, *frozen_candidates]
 
 
-def from_scratch(settings: Settings, cost: float) -> CnnCandidate:
-    """Return a small network without weights, at a cost per million pixels."""
+def make_scratch_candidate(settings: Settings, cost: float) -> CnnCandidate:
+    """Return a small network that is trained from random weights. ``cost`` is its cost per million pixels."""
     return CnnCandidate(
         summary="a small network, from random weights",
-        settings={**settings, **_SHORT_RUN, "train.calibrate": True},
+        settings={**settings, **_SHORT_RUN_SETTINGS, "train.calibrate": True},
         sides=(64, 96, 112),
         frames=16,
         cost=cost,

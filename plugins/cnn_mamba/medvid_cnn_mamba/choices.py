@@ -1,4 +1,7 @@
-"""Which networks suit the data, and what they choose; see `SpecialCandidate.select` and `Candidate.inspect`."""
+"""CNN-Mamba's data-dependent choices under ``preset=auto``: the candidate networks, and the use of a validation split.
+
+The planner calls these functions through `SpecialCandidate.select` and `Candidate.inspect`.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -11,86 +14,113 @@ from medvid_core.specs import Candidate
 
 _NO_VALIDATION = Choice("validation", "none: the training patients are left out in turn", {"split.val": 0.0})
 
-_OF_TRAINING = ("model.", "loss.", "optimizer.", "schedule.", "train.epochs", "train.max_steps", "train.patience")
+_TRAINING_KEY_PREFIXES = (
+    "model.",
+    "loss.",
+    "optimizer.",
+    "schedule.",
+    "train.epochs",
+    "train.max_steps",
+    "train.patience",
+)
 
 
 def select_candidates(candidates: list[Candidate], demand: Demand) -> list[Candidate]:
-    """Return the candidates for this kind of data: a memory, a network for segments or for visits, or the usual."""
-    given = demand.given
+    """Return the candidates that suit the data: memory banks, networks for segments or visits, or general ones."""
+    user_settings = demand.given
     if demand.is_trained:
-        return candidates if demand.data.segments_s else _keep_segments(candidates, "", "normal")
-    able = candidates
-    if not demand.chooses_weights or "model.encoder" in given:  # the usual ones take any encoder, and may freeze it
-        able = [each for each in able if not (isinstance(each, CnnCandidate) and each.needs_gpu)]
-    if given.get("model.anomaly") == "memory":
-        able = _keep_segments(able, "normal")
-    elif "model.anomaly" in given:
-        able = [each for each in able if _get_segments(each) != "normal"] or able
-    able = _keep_segments(able, "", "normal" if _suits_memory(demand) else demand.segments)
-    able = _keep_segments(able, "normal")
-    able = _choose_for_visits(able, demand)
-    if given.get("model.frozen") is False:
-        # The recipe for a frozen encoder would ruin one that is trained, so fine-tune however few the patients are.
-        unfrozen = [each for each in able if _get_segments(each) and not each.encoder_cost]
-        return [replace(each, least_patients=0) for each in unfrozen] or able
-    return able
+        return candidates if demand.data.segments_s else _filter_by_segments(candidates, "", "normal")
+    eligible = candidates
+    if not demand.chooses_weights or "model.encoder" in user_settings:
+        # Drop the GPU-only candidates. The remaining ones accept any encoder, and may freeze it.
+        eligible = [
+            candidate for candidate in eligible if not (isinstance(candidate, CnnCandidate) and candidate.needs_gpu)
+        ]
+    if user_settings.get("model.anomaly") == "memory":
+        eligible = _filter_by_segments(eligible, "normal")
+    elif "model.anomaly" in user_settings:
+        eligible = [candidate for candidate in eligible if _get_segments(candidate) != "normal"] or eligible
+    segment_kind = "normal" if _suits_memory(demand) else demand.segments
+    eligible = _filter_by_segments(eligible, "", segment_kind)
+    eligible = _filter_by_segments(eligible, "normal")  # if any memory bank is left, it takes precedence
+    eligible = _filter_by_history(eligible, demand)
+    if user_settings.get("model.frozen") is False:
+        # The settings for a frozen encoder would ruin one that is trained, so fine-tune however few the patients are.
+        unfrozen = [candidate for candidate in eligible if _get_segments(candidate) and not candidate.encoder_cost]
+        return [replace(candidate, least_patients=0) for candidate in unfrozen] or eligible
+    return eligible
 
 
 def _get_segments(candidate: Candidate) -> str:
     return candidate.segments if isinstance(candidate, CnnCandidate) else ""
 
 
-def _keep_segments(candidates: list[Candidate], *kinds: str) -> list[Candidate]:
-    """Return the candidates for these kinds of segments; all, if there are no such."""
-    return [each for each in candidates if _get_segments(each) in kinds] or candidates
+def _filter_by_segments(candidates: list[Candidate], *kinds: str) -> list[Candidate]:
+    """Return the candidates for these kinds of segments, or all candidates if none matches."""
+    return [candidate for candidate in candidates if _get_segments(candidate) in kinds] or candidates
 
 
 def _suits_memory(demand: Demand) -> bool:
-    """Whether a memory should find the anomalies. With labels of videos, a user who tunes a network gets a network."""
+    """Return whether to detect anomalies with a memory bank.
+
+    With video-level labels, a user who changes training settings gets a trained network instead.
+    """
     data = demand.data
-    given = demand.given
+    user_settings = demand.given
     if data.anomaly_labels != "videos" or data.lacks_normal_videos:
         return data.anomaly_labels == "none"
-    if given.get("train.max_steps") == 0 or given.get("loss.name") == "normal-only":
+    if user_settings.get("train.max_steps") == 0 or user_settings.get("loss.name") == "normal-only":
         return True
-    return not any(key.startswith(_OF_TRAINING) for key in given.keys() - {"model.name", "model.encoder"})
+    return not any(
+        key.startswith(_TRAINING_KEY_PREFIXES) for key in user_settings.keys() - {"model.name", "model.encoder"}
+    )
 
 
-def _choose_for_visits(candidates: list[Candidate], demand: Demand) -> list[Candidate]:
-    """Give forecasts, and nothing else, the candidates that read visit by visit, unless the user's settings differ."""
-    given = demand.given
-    is_frozen = given.get("model.frozen") or given.get("model.linear_probe")
-    is_wanted = bool(demand.data.visit_length and given.get("model.history", True) and not is_frozen)
-    return [each for each in candidates if bool(each.settings.get("model.history")) == is_wanted] or candidates
+def _filter_by_history(candidates: list[Candidate], demand: Demand) -> list[Candidate]:
+    """Keep the candidates with ``model.history`` for forecasting data, and the others for all other data.
+
+    A user who turns ``model.history`` off or freezes the encoder gets the others.
+    """
+    user_settings = demand.given
+    is_frozen = user_settings.get("model.frozen") or user_settings.get("model.linear_probe")
+    needs_history = bool(demand.data.visit_length and user_settings.get("model.history", True) and not is_frozen)
+    return [
+        candidate for candidate in candidates if bool(candidate.settings.get("model.history")) == needs_history
+    ] or candidates
 
 
 def prepare_memory(outline: Outline) -> Iterator[Choice]:
-    """Give the memory all patients who are not tested."""
+    """Use no validation split, so that every patient outside the test split fills the memory bank."""
     yield _NO_VALIDATION
 
 
 def prepare_decoder(outline: Outline) -> Iterator[Choice]:
-    """Train no network if the decoder's probe does all the work. Otherwise, keep validation patients to judge it."""
-    data, settings = outline.data, outline.settings
+    """Skip training if the decoder's linear probe suffices. Otherwise keep a validation split to weight the network."""
+    data = outline.data
+    settings = outline.settings
     needs_steps = settings["model.motion"] or settings["model.layers"] or not settings["model.frozen"]
-    patients = round(data.val * data.patients)
+    num_val_patients = round(data.val * data.patients)
+    min_val_patients = HANDFUL if settings["model.motion"] else 2  # fewer patients are more useful in training
     if not (needs_steps or outline.fixed & {"train.epochs", "train.max_steps"}):
         yield Choice("probe", "it is solved exactly, so no steps are needed", {"train.max_steps": 0})
         yield _NO_VALIDATION
-    elif patients >= (HANDFUL if settings["model.motion"] else 2):  # fewer are worth more in training
-        reason = f"about {counted(patients, 'validation patient')} show the decoder how far to trust the network"
+    elif num_val_patients >= min_val_patients:
+        reason = (
+            f"about {counted(num_val_patients, 'validation patient')} show the decoder how far to trust the network"
+        )
         yield Choice("validation", reason, {"train.refit_probe": bool(data.test) and not settings["train.calibrate"]})
 
 
 def choose_validation(outline: Outline) -> Iterator[Choice]:
-    """Keep the validation patients, however few: they weigh the linear probe against the network for motion."""
-    data, settings = outline.data, outline.settings
-    patients = round(data.val * data.patients)
-    if not patients or data.level != "clip" or not settings["model.linear_probe"]:
+    """Keep the validation split, however small, to weight the linear probe against the motion network."""
+    data = outline.data
+    settings = outline.settings
+    num_val_patients = round(data.val * data.patients)
+    if not num_val_patients or data.level != "clip" or not settings["model.linear_probe"]:
         return
-    who = counted(patients, "validation patient")
-    reason = f"appearance and motion are both trained, and then weighed on about {who}"
-    if patients < HANDFUL and not settings["train.calibrate"]:
+    patients_text = counted(num_val_patients, "validation patient")
+    reason = f"appearance and motion are both trained, and then weighed on about {patients_text}"
+    if num_val_patients < HANDFUL and not settings["train.calibrate"]:
         reason += ". Afterwards, the linear probe also learns from them"
         yield Choice("validation", reason, {"train.refit_probe": True})
     else:

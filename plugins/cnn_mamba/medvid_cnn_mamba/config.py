@@ -6,12 +6,12 @@ from medvid_core.config.settings import check_setting, require_choice
 from medvid_core.errors import ConfigError
 
 NO_ENCODER = "none"
-"""In place of an encoder's name: the network has only its motion path."""
+"""The value of ``model.encoder`` for a network that has no image encoder, and only its motion path."""
 
 
 @dataclass
 class VideoNetConfig:
-    """Common settings of networks over frames, for any temporal network.
+    """Common settings of all models that encode each frame and then apply a temporal network.
 
     Attributes:
         encoder: timm image network applied to each frame; ``none``: use only the motion network (``motion_size``).
@@ -23,14 +23,14 @@ class VideoNetConfig:
         history: for a forecast of a number at the next visit, also use its values at earlier visits, both as measured
             and as the network estimates them from the videos. The network predicts the change since the last
             measurement.
-        pooling: how frames are combined over the clip: ``mean``, or ``attention`` (a learnt weight per frame).
+        pooling: how frames are combined over the clip: ``mean``, or ``attention`` (a learned weight per frame).
         dropout: dropout probability in the temporal layers and before the heads.
         drop_path: probability that a block of the encoder is skipped in training.
         frozen_norm: do not update the statistics of batch normalisation. The frames of a clip are alike, so the
             statistics of a batch would represent only a few patients.
         frozen: do not train the encoder. Its features are then cached, unless clips are augmented.
-        linear_probe: after training, fit a linear model on the frozen encoder's features to predict answers about whole
-            clips. The temporal network is then used only if it improves the result on the validation patients.
+        linear_probe: after training, fit a linear model on the frozen encoder's features to predict clip-level outputs.
+            The temporal network is then used only if it improves the result on the validation patients.
         encoder_size: side of a frame in pixels, for encoders that are built for one size; 0: timm's default size.
         motion_size: if set, a small motion network reads each frame and its normal flow (the motion perpendicular to
             edges), with this side length in pixels. If the encoder is frozen, training then loads the frames at this
@@ -68,12 +68,14 @@ class VideoNetConfig:
             check_setting(getattr(self, name) >= 0, f"model.{name}", getattr(self, name), "0 or more")
         require_choice("model.pooling", self.pooling, ("mean", "attention"))
         for name in ("width", "layers", "motion_width"):
-            if getattr(self, name) < 1 and (name, self.layers, type(self)) != ("layers", 0, CNNMambaConfig):
+            may_be_zero = name == "layers" and type(self) is CNNMambaConfig
+            if getattr(self, name) < (0 if may_be_zero else 1):
                 raise ConfigError(f"model.{name}={getattr(self, name)} cannot be used: it must be at least 1.")
         for name in ("dropout", "drop_path"):
             check_setting(0 <= getattr(self, name) < 1, f"model.{name}", getattr(self, name), "from 0 to below 1")
 
     def _check_paths(self) -> None:
+        """Check that the settings of the appearance path and of the motion path fit together."""
         if self.motion_size and (self.motion_size < 16 or not self.motion):
             raise ConfigError(f"model.motion_size={self.motion_size} needs at least 16 pixels, and model.motion=true.")
         if self.probe_stride and not (self.linear_probe and self.motion_size):
@@ -91,8 +93,8 @@ class CNNMambaConfig(VideoNetConfig):
         bidirectional: use later frames as well as earlier ones; the command ``stream`` cannot run such a network.
         anomaly: how the anomaly score is computed. ``head`` learns it from labels. ``forecast`` predicts the features
             of the next frame and takes the error as the score; it learns from normal videos alone (loss
-            ``normal-only``). ``memory`` takes the distance from the nearest normal looks and motion, and learns from
-            any abnormal videos how much each counts; it has no Mamba layers, and needs no steps.
+            ``normal-only``). ``memory`` takes the distance to the nearest normal appearance and motion in a memory
+            bank, and weights the two using any abnormal videos; it has no Mamba layers, and needs no training steps.
         scan_backend: how the selective scan is computed; ``auto`` chooses.
         decoder: after training, fit a decoder that follows the classes of frames through whole recordings. It adds a
             linear probe of a frozen encoder, Mamba over the recording, and the order and length of the classes.
@@ -127,7 +129,7 @@ class CNNMambaConfig(VideoNetConfig):
 
 @dataclass
 class CNNConfig(VideoNetConfig):
-    """The pooled features of frames: the baseline without time. ``layers`` has no effect."""
+    """The pooled features of frames: a baseline without a temporal network. ``layers`` has no effect."""
 
 
 @dataclass
@@ -143,7 +145,7 @@ class CNNTransformerConfig(VideoNetConfig):
 
     Attributes:
         heads: attention heads; they must divide ``width``.
-        longest: number of frames with learnt positions; for longer clips positions are interpolated.
+        longest: number of frames with learned position embeddings; for longer clips they are interpolated.
     """
 
     heads: int = 8

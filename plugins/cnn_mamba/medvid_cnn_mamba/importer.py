@@ -1,4 +1,4 @@
-"""Weights to start from: Kinetics and EchoNet-Dynamic's for R(2+1)D-18, and our own of another task."""
+"""Checkpoint import: Kinetics and EchoNet-Dynamic weights for R(2+1)D-18, and medvid models of another task."""
 
 from collections.abc import Mapping
 
@@ -11,20 +11,20 @@ from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import ImportReport, load_strictly
 
-KINETICS = ((0.43216, 0.394666, 0.37645), (0.22803, 0.22145, 0.216989))
+KINETICS_NORMALISATION = ((0.43216, 0.394666, 0.37645), (0.22803, 0.22145, 0.216989))
 """Mean and standard deviation, for images in [0, 1], that torchvision's Kinetics-400 weights were trained with."""
 
-ECHONET = ((0.12847, 0.12918, 0.13051), (0.19576, 0.19627, 0.19765))
-"""The same for EchoNet-Dynamic: 32.76, 32.94, 33.28 and 49.92, 50.05, 50.40 of 255, a new estimate in each run."""
+ECHONET_NORMALISATION = ((0.12847, 0.12918, 0.13051), (0.19576, 0.19627, 0.19765))
+"""The same for EchoNet-Dynamic: 32.76, 32.94, 33.28 and 49.92, 50.05, 50.40 of 255. Each of its runs estimates them."""
 
-NEW_TASK = ("heads.", "history.", "refinements.", "linear.", "decoders.")
-"""Parts that belong to a single task."""
+TASK_SPECIFIC_PREFIXES = ("heads.", "history.", "refinements.", "linear.", "decoders.")
+"""The modules that belong to a single task, and are not transferred to another."""
 
-POOL = "pool.score.*"
-"""Only networks with answers for whole clips learn how to weight frames."""
+POOLING_KEYS = "pool.score.*"
+"""The attention pooling over frames, which only networks with clip-level outputs have."""
 
-COUNTERS = "*.num_batches_tracked"
-"""Number of batches seen by a normalisation: old files lack it, and nothing here reads it."""
+BATCH_COUNTER_KEYS = "*.num_batches_tracked"
+"""Batch normalisation's count of batches. Old files lack it, and nothing here reads it."""
 
 
 def import_other_task(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
@@ -33,11 +33,13 @@ def import_other_task(state: Mapping[str, Tensor], model: nn.Module) -> ImportRe
     Raises:
         CheckpointError: keys are missing, unexpected or of another shape; the model is unchanged.
     """
-    kept = {key: value for key, value in state.items() if not key.startswith(NEW_TASK)}
-    new = [*(f"{name}*" for name in NEW_TASK), POOL]
-    unused = {POOL: "weights of frames, for answers about whole clips"}
+    shared_state = {key: value for key, value in state.items() if not key.startswith(TASK_SPECIFIC_PREFIXES)}
+    new_keys = [*(f"{name}*" for name in TASK_SPECIFIC_PREFIXES), POOLING_KEYS]
+    unused_keys = {POOLING_KEYS: "weights of frames, for answers about whole clips"}
     hint = "Both runs must have the same settings of the model, except model.history."
-    return load_strictly(model, kept, source="a network trained for another task", dead=unused, fresh=new, hint=hint)
+    return load_strictly(
+        model, shared_state, source="a network trained for another task", dead=unused_keys, fresh=new_keys, hint=hint
+    )
 
 
 def import_kinetics(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
@@ -46,12 +48,17 @@ def import_kinetics(state: Mapping[str, Tensor], model: nn.Module) -> ImportRepo
     Raises:
         CheckpointError: keys are missing, unexpected or of another shape; the model is unchanged.
     """
-    dead = {"fc.*": "torchvision's classifier of 400 actions"}
+    unused_keys = {"fc.*": "torchvision's classifier of 400 actions"}
     hint = 'These weights are for model r2plus1d with model.width=64 and "model.blocks=[2,2,2,2]".'
     report = load_strictly(
-        model, state, source="torchvision R(2+1)D-18", dead=dead, fresh=["heads.*", COUNTERS], hint=hint
+        model,
+        state,
+        source="torchvision R(2+1)D-18",
+        dead=unused_keys,
+        fresh=["heads.*", BATCH_COUNTER_KEYS],
+        hint=hint,
     )
-    normalised_as(model, *KINETICS)
+    normalised_as(model, *KINETICS_NORMALISATION)
     return report
 
 
@@ -65,23 +72,27 @@ def import_echonet(state: Mapping[str, Tensor], model: nn.Module) -> ImportRepor
         CheckpointError: the model's output is not a single number, or keys are missing, unexpected or of another shape;
             the model is unchanged.
     """
-    name, output = _only_number(model)
+    head_path, output = _find_scalar_head(model)
     # the original trains with DataParallel, which puts "module." in front of every name
-    bare = {key.removeprefix("module."): value for key, value in state.items()}
-    if len(bare) != len(state):
+    unprefixed_state = {key.removeprefix("module."): value for key, value in state.items()}
+    if len(unprefixed_state) != len(state):
         raise CheckpointError("Some keys occur with and without the prefix 'module.'; which ones count?")
-    if "fc.weight" in bare and "fc.bias" in bare:
-        center, scale = torch.tensor(output.center or (0.0,)).double(), torch.tensor(output.scale or (1.0,)).double()
-        weight, bias = bare.pop("fc.weight").double().cpu(), bare.pop("fc.bias").double().cpu()
-        bare[f"{name}.linear.weight"] = (weight / scale[:, None]).float()
-        bare[f"{name}.linear.bias"] = ((bias - center) / scale).float()
+    if "fc.weight" in unprefixed_state and "fc.bias" in unprefixed_state:
+        center = torch.tensor(output.center or (0.0,)).double()
+        scale = torch.tensor(output.scale or (1.0,)).double()
+        weight = unprefixed_state.pop("fc.weight").double().cpu()
+        bias = unprefixed_state.pop("fc.bias").double().cpu()
+        unprefixed_state[f"{head_path}.linear.weight"] = (weight / scale[:, None]).float()
+        unprefixed_state[f"{head_path}.linear.bias"] = ((bias - center) / scale).float()
     hint = 'These weights are for model r2plus1d with model.width=64 and "model.blocks=[2,2,2,2]".'
-    report = load_strictly(model, bare, source="EchoNet-Dynamic", dead={}, fresh=[COUNTERS], hint=hint)
-    normalised_as(model, *ECHONET)
+    report = load_strictly(
+        model, unprefixed_state, source="EchoNet-Dynamic", dead={}, fresh=[BATCH_COUNTER_KEYS], hint=hint
+    )
+    normalised_as(model, *ECHONET_NORMALISATION)
     return report
 
 
-def _only_number(model: nn.Module) -> tuple[str, OutputSpec]:
+def _find_scalar_head(model: nn.Module) -> tuple[str, OutputSpec]:
     """For a network that predicts one number, return the path of its head and the output."""
     outputs = model.heads.outputs if isinstance(model, R2Plus1D) else ()
     if len(outputs) != 1 or outputs[0].task != "regression" or len(outputs[0].classes) != 1:

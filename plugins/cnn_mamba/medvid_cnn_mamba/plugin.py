@@ -1,4 +1,4 @@
-"""What this distribution offers. Imports no torch."""
+"""The plugin's entry point: it registers CNN-Mamba and its baselines. Imports no torch."""
 
 from dataclasses import replace
 
@@ -32,11 +32,11 @@ _RECIPE: Settings = {
 
 _IMPORTERS = {
     "timm": IMPORT_TIMM,
-    "dinov2": IMPORT_TIMM,  # runs and model files name it
+    "dinov2": IMPORT_TIMM,  # stored runs and model files refer to this name
     "other-task": "medvid_cnn_mamba.importer:import_other_task",
 }
 
-_TINY: Settings = {
+_TINY_PRESET: Settings = {
     "clip.frames": 4,
     "clip.size": (32, 32),
     "optimizer.lr": 1e-2,
@@ -45,7 +45,7 @@ _TINY: Settings = {
     "train.ema": 0.0,
 }
 
-_SMALL: Settings = {
+_SMALL_PRESET: Settings = {
     "clip.frames": 16,
     "clip.size": (64, 64),
     "dataset.patients": 160,
@@ -62,7 +62,7 @@ _SMALL_SPIKING: Settings = {"model.widths": (16, 32, 64), "model.width": 96}
 _TINY_R2PLUS1D: Settings = {"model.width": 4, "model.blocks": (1, 1, 1, 1)}
 _SMALL_R2PLUS1D: Settings = {"model.width": 16, "model.blocks": (1, 1, 1, 1)}
 
-_ECHONET: Settings = {
+_ECHONET_PRESET: Settings = {
     "optimizer.name": "sgd",
     "optimizer.lr": 1e-4,
     "optimizer.momentum": 0.9,
@@ -79,10 +79,10 @@ _ECHONET: Settings = {
 }
 """How EchoNet-Dynamic was trained (Ouyang et al., Nature 2020, and their code), from weights trained on Kinetics."""
 
-_BLOCKS = ("MambaLayer", "BasicBlock", "Bottleneck", "InvertedResidual", "EdgeResidual", "ConvNeXtBlock", "Block")
-"""The repeated blocks: ours, and those of timm's common networks."""
+_SHARD_UNITS = ("MambaLayer", "BasicBlock", "Bottleneck", "InvertedResidual", "EdgeResidual", "ConvNeXtBlock", "Block")
+"""The class names of repeated blocks, by which a network is sharded: ours, and those of timm's common networks."""
 
-_CNN_MAMBA = Card(
+_CNN_MAMBA_CARD = Card(
     summary=(
         "An image network on each frame, optionally a second one on the changes between frames, and Mamba "
         "layers over time. It predicts classes, grades, numbers, frame labels and anomaly scores."
@@ -97,21 +97,21 @@ _CNN_MAMBA = Card(
     weights_license="none included; those of timm have terms of their own",
     reproduced="nothing: there is nothing published to reproduce",
 )
-_CNN = Card(
+_CNN_CARD = Card(
     summary="An image network on each frame and the mean over frames: a baseline that ignores frame order.",
     code_license="Apache-2.0",
 )
-_GRU = Card(
+_GRU_CARD = Card(
     summary="An image network on each frame and gated recurrent units over the sequence.",
     paper="Cho et al., EMNLP 2014",
     code_license="Apache-2.0",
 )
-_ATTENTION = Card(
+_TRANSFORMER_CARD = Card(
     summary="An image network on each frame and a Transformer encoder over the sequence.",
     paper="Vaswani et al., NeurIPS 2017",
     code_license="Apache-2.0",
 )
-_TCN = Card(
+_TCN_CARD = Card(
     summary=(
         "An image network on each frame and temporal convolutions in several stages, each of which "
         "corrects the one before: for the phases of long videos."
@@ -119,56 +119,58 @@ _TCN = Card(
     paper="Farha and Gall, MS-TCN, CVPR 2019",
     code_license="Apache-2.0",
 )
-_R2PLUS1D = Card(
+_R2PLUS1D_CARD = Card(
     summary="R(2+1)D-18, space and time convolved in turn: the network of EchoNet-Dynamic.",
     paper="Tran et al., CVPR 2018; Ouyang et al., Nature 2020",
     upstream="https://github.com/echonet/dynamic",
     code_license="Apache-2.0",
 )
-_SNN = Card(
+_SNN_CARD = Card(
     summary="Spiking network: leaky integrate-and-fire neurons, with one time step per frame.",
     paper="Fang et al., ICCV 2021 and Science Advances 2023 (SpikingJelly)",
     code_license="Apache-2.0",
 )
-_CNN_SNN = Card(
+_CNN_SNN_CARD = Card(
     summary="Hybrid: non-spiking (analog) convolutions on each frame, followed by spiking layers.",
     paper="Fang et al., Science Advances 2023 (SpikingJelly)",
     code_license="Apache-2.0",
 )
 
 
-def _on_encoder(name: str, build: str, config: str, card: Card, streaming: bool = False, **sizes: int) -> ModelSpec:
-    """Describe a network on a timm encoder.
+def _make_encoder_spec(
+    name: str, build: str, config: str, card: Card, streaming: bool = False, **sizes: int
+) -> ModelSpec:
+    """Return the spec of a model that consists of a timm encoder and a temporal network.
 
     Args:
-        name: of the model.
-        build: its function in ``network``.
-        config: its class in ``config``.
-        card: what it is.
-        streaming: whether it can answer frame by frame.
-        sizes: of its temporal network, in the presets ``tiny`` and ``small`` and in plans. A small one also sees what
-            changes between frames, or it would need far more videos.
+        name: the model's name.
+        build: the name of its builder function in ``network``.
+        config: the name of its settings class in ``config``.
+        card: its model card.
+        streaming: whether it can predict frame by frame.
+        sizes: the sizes of its temporal network in the presets ``tiny`` and ``small`` and in plans. A small temporal
+            network also gets the changes between frames as input, because it would otherwise need far more videos.
     """
-    from medvid_cnn_mamba.candidates import WEIGHTS, on_encoder
+    from medvid_cnn_mamba.candidates import WEIGHTS, list_encoder_candidates
 
-    temporal = {f"model.{key}": value for key, value in sizes.items()}
-    small = {"model.width": 96, **temporal, "model.motion": bool(sizes)}
+    size_settings = {f"model.{key}": value for key, value in sizes.items()}
+    small_settings = {"model.width": 96, **size_settings, "model.motion": bool(sizes)}
     return ModelSpec(
         name=name,
         tasks=_TASKS,
         build=f"medvid_cnn_mamba.network:{build}",
         config=f"medvid_cnn_mamba.config:{config}",
         presets={
-            "tiny": {**_TINY, "model.encoder": "test_resnet", "model.width": 16, **temporal},
-            "small": {**_SMALL, "model.encoder": "test_resnet", **small},
+            "tiny": {**_TINY_PRESET, "model.encoder": "test_resnet", "model.width": 16, **size_settings},
+            "small": {**_SMALL_PRESET, "model.encoder": "test_resnet", **small_settings},
             "full": {},
         },
-        candidates=on_encoder(small, has_decoder=name == "cnn-mamba"),
-        implies="medvid_cnn_mamba.candidates:implies",
+        candidates=list_encoder_candidates(small_settings, has_decoder=name == "cnn-mamba"),
+        implies="medvid_cnn_mamba.candidates:get_implied_settings",
         recognises=TIMM,
         inherits_clips=False,
         streaming=streaming,
-        shard_units=_BLOCKS,
+        shard_units=_SHARD_UNITS,
         capturable=True,
         clip=_CLIP,
         recipe=_RECIPE,
@@ -177,17 +179,17 @@ def _on_encoder(name: str, build: str, config: str, card: Card, streaming: bool 
     )
 
 
-def _spiking(name: str, config: str, cost: float, card: Card) -> ModelSpec:
-    """Describe a spiking network; ``cost`` is that of its small form, see `Candidate`."""
-    from medvid_cnn_mamba.candidates import from_scratch
+def _make_spiking_spec(name: str, config: str, cost: float, card: Card) -> ModelSpec:
+    """Return the spec of a spiking network. ``cost`` is the `Candidate.cost` of its small configuration."""
+    from medvid_cnn_mamba.candidates import make_scratch_candidate
 
     return ModelSpec(
         name=name,
         tasks=_TASKS,
         build="medvid_cnn_mamba.network.spiking:SpikingNet",
         config=f"medvid_cnn_mamba.config:{config}",
-        presets={"tiny": {**_TINY, **_TINY_SPIKING}, "small": {**_SMALL, **_SMALL_SPIKING}, "full": {}},
-        candidates=(from_scratch(_SMALL_SPIKING, cost),),
+        presets={"tiny": {**_TINY_PRESET, **_TINY_SPIKING}, "small": {**_SMALL_PRESET, **_SMALL_SPIKING}, "full": {}},
+        candidates=(make_scratch_candidate(_SMALL_SPIKING, cost),),
         clip=_CLIP,
         recipe=_RECIPE,
         streaming=True,
@@ -197,38 +199,42 @@ def _spiking(name: str, config: str, cost: float, card: Card) -> ModelSpec:
 
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
-    """CNN-Mamba, and what it is compared with."""
-    from medvid_cnn_mamba.candidates import from_scratch
+    """Register CNN-Mamba and the baselines that it is compared with."""
+    from medvid_cnn_mamba.candidates import make_scratch_candidate
     from medvid_cnn_mamba.tables import TABLES
 
-    cnn_mamba = _on_encoder("cnn-mamba", "build_cnn_mamba", "CNNMambaConfig", _CNN_MAMBA, streaming=True, layers=2)
+    cnn_mamba = _make_encoder_spec(
+        "cnn-mamba", "build_cnn_mamba", "CNNMambaConfig", _CNN_MAMBA_CARD, streaming=True, layers=2
+    )
     return [
         replace(cnn_mamba, variant="medvid_cnn_mamba.candidates:describe_variant", tables=TABLES),
-        _on_encoder("cnn", "build_cnn", "CNNConfig", _CNN, streaming=True),
-        _on_encoder("cnn-gru", "build_cnn_gru", "CNNGRUConfig", _GRU, streaming=True, layers=1),
-        _on_encoder("cnn-transformer", "build_cnn_transformer", "CNNTransformerConfig", _ATTENTION, layers=2, heads=4),
-        _on_encoder("cnn-tcn", "build_cnn_tcn", "CNNTCNConfig", _TCN, layers=6, stages=2, stage_width=32),
+        _make_encoder_spec("cnn", "build_cnn", "CNNConfig", _CNN_CARD, streaming=True),
+        _make_encoder_spec("cnn-gru", "build_cnn_gru", "CNNGRUConfig", _GRU_CARD, streaming=True, layers=1),
+        _make_encoder_spec(
+            "cnn-transformer", "build_cnn_transformer", "CNNTransformerConfig", _TRANSFORMER_CARD, layers=2, heads=4
+        ),
+        _make_encoder_spec("cnn-tcn", "build_cnn_tcn", "CNNTCNConfig", _TCN_CARD, layers=6, stages=2, stage_width=32),
         ModelSpec(
             name="r2plus1d",
             tasks=_CLIP_TASKS,
             build="medvid_cnn_mamba.network.r2plus1d:R2Plus1D",
             config="medvid_cnn_mamba.config:R2Plus1DConfig",
             presets={
-                "tiny": {**_TINY, **_TINY_R2PLUS1D},
-                "small": {**_SMALL, **_SMALL_R2PLUS1D},
+                "tiny": {**_TINY_PRESET, **_TINY_R2PLUS1D},
+                "small": {**_SMALL_PRESET, **_SMALL_R2PLUS1D},
                 "full": {},
-                "echonet": _ECHONET,
+                "echonet": _ECHONET_PRESET,
             },
-            candidates=(from_scratch(_SMALL_R2PLUS1D, 1.8),),
-            shard_units=_BLOCKS,
+            candidates=(make_scratch_candidate(_SMALL_R2PLUS1D, 1.8),),
+            shard_units=_SHARD_UNITS,
             clip=_CLIP,
             recipe=_RECIPE,
             importers={
                 "kinetics": "medvid_cnn_mamba.importer:import_kinetics",
                 "echonet": "medvid_cnn_mamba.importer:import_echonet",
             },
-            card=_R2PLUS1D,
+            card=_R2PLUS1D_CARD,
         ),
-        _spiking("snn", "SNNConfig", 0.45, _SNN),
-        _spiking("cnn-snn", "CNNSNNConfig", 0.4, _CNN_SNN),
+        _make_spiking_spec("snn", "SNNConfig", 0.45, _SNN_CARD),
+        _make_spiking_spec("cnn-snn", "CNNSNNConfig", 0.4, _CNN_SNN_CARD),
     ]

@@ -10,8 +10,8 @@ from torch.utils._pytree import tree_leaves
 from medvid_cnn_mamba.config import CNNConfig, CNNGRUConfig, CNNMambaConfig, CNNTCNConfig, CNNTransformerConfig
 from medvid_cnn_mamba.network import build_cnn, build_cnn_gru, build_cnn_mamba, build_cnn_tcn, build_cnn_transformer
 from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch
-from medvid_cnn_mamba.network.frames import Frames
-from medvid_cnn_mamba.network.video import _by_visit
+from medvid_cnn_mamba.network.frames import FrameEmbedding
+from medvid_cnn_mamba.network.video import _split_into_visits
 from medvid_core.cases import LATEST
 from medvid_core.contract import Outputs
 from medvid_core.errors import ConfigError, DataError
@@ -333,7 +333,7 @@ def test_history_starts_from_the_last_value_and_sees_every_visit_alone():
     batch = {name: torch.cat([first[name], second[name]]) for name in first} | {"history": {"next": known}}
     torch.testing.assert_close(model(batch)["next"], torch.tensor([[2.0], [-2.0]]))
     model.train()
-    plain = model._answer
+    plain = model._predict
     for module in model.modules():
         if isinstance(module, nn.modules.batchnorm._BatchNorm | nn.Dropout):
             module.eval()
@@ -358,7 +358,7 @@ def test_a_clip_that_lacks_visits_is_forecast_from_what_was_measured():
     assert model(one)["next"].isfinite()
     model.train()
     assert model(one)["next/visits"].isnan().all()
-    _, visit, frames, shown = _by_visit(batch, known[..., 1])
+    _, visit, frames, shown = _split_into_visits(batch, known[..., 1])
     assert visit.tolist() == [0, 1]
     assert shown.sum() == 2
     torch.testing.assert_close(frames["video"], batch["video"][0].unflatten(0, (2, 3)).flip(0))
@@ -485,7 +485,7 @@ def test_heads_learn_eight_clips(name):
 @pytest.mark.parametrize("motion_size", [0, 16])
 @pytest.mark.parametrize("frozen", [True, False])
 def test_frozen_norm_keeps_its_statistics(frozen, motion_size):
-    frames = Frames(CNNMambaConfig(encoder="test_resnet", frozen_norm=frozen, motion_size=motion_size)).train()
+    frames = FrameEmbedding(CNNMambaConfig(encoder="test_resnet", frozen_norm=frozen, motion_size=motion_size)).train()
     before = {name: x.clone() for name, x in frames.named_buffers()}
     frames({"video": torch.randn(2, 3, 3, 32, 32)})
     changed = {name.partition(".")[0] for name, x in frames.named_buffers() if not torch.equal(x, before[name])}
@@ -494,7 +494,7 @@ def test_frozen_norm_keeps_its_statistics(frozen, motion_size):
 
 
 def test_frozen_norm_holds_for_a_replaced_part():
-    frames = Frames(CNNMambaConfig(encoder="test_resnet", frozen_norm=True))
+    frames = FrameEmbedding(CNNMambaConfig(encoder="test_resnet", frozen_norm=True))
     frames.motion = torch.nn.BatchNorm1d(3)
     assert not frames.train().motion.training
 

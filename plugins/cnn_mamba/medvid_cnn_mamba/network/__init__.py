@@ -1,9 +1,9 @@
-"""CNN-Mamba's network and those it is compared with. The functions here put those on a timm encoder together."""
+"""The networks of CNN-Mamba and its baselines. Each function here combines a timm encoder with a temporal network."""
 
 from medvid_cnn_mamba.config import CNNConfig, CNNGRUConfig, CNNMambaConfig, CNNTCNConfig, CNNTransformerConfig
 from medvid_cnn_mamba.network.decoded import DecodedNet
 from medvid_cnn_mamba.network.memory import MemoryNet
-from medvid_cnn_mamba.network.video import ForecastNet, StagedNet, VideoNet
+from medvid_cnn_mamba.network.video import ForecastNet, MultiStageNet, VideoNet
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import DilatedStack, GRUStack, MambaStack, NoStack, TransformerStack
 
@@ -19,8 +19,8 @@ def build_cnn_mamba(config: CNNMambaConfig, outputs: Outputs) -> VideoNet | Fore
     )
     if config.decoder:
         return DecodedNet(config, outputs, stack)
-    kind = ForecastNet if config.anomaly == "forecast" else VideoNet
-    return kind(config, outputs, stack)
+    network_class = ForecastNet if config.anomaly == "forecast" else VideoNet
+    return network_class(config, outputs, stack)
 
 
 def build_cnn(config: CNNConfig, outputs: Outputs) -> VideoNet:
@@ -39,6 +39,6 @@ def build_cnn_transformer(config: CNNTransformerConfig, outputs: Outputs) -> Vid
     return VideoNet(config, outputs, stack)
 
 
-def build_cnn_tcn(config: CNNTCNConfig, outputs: Outputs) -> StagedNet:
+def build_cnn_tcn(config: CNNTCNConfig, outputs: Outputs) -> MultiStageNet:
     """Build the multi-stage temporal convolutional network."""
-    return StagedNet(config, outputs, DilatedStack(config.width, config.layers, config.dropout))
+    return MultiStageNet(config, outputs, DilatedStack(config.width, config.layers, config.dropout))

@@ -1,4 +1,4 @@
-"""CNN-Mamba for the phases and actions of whole recordings: the network over frames, followed by decoders."""
+"""CNN-Mamba for phase and action recognition in whole recordings: a `VideoNet` followed by sequence decoders."""
 
 from functools import partial
 from typing import Any, cast
@@ -6,23 +6,24 @@ from typing import Any, cast
 from torch import nn
 
 from medvid_cnn_mamba.config import CNNMambaConfig
-from medvid_cnn_mamba.network.video import Batch, NetState, Outputs, VideoNet
+from medvid_cnn_mamba.network.video import Batch, Outputs, StreamState, VideoNet
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import Decoders, MambaStack
 
 
 class DecodedNet(VideoNet):
-    """A `VideoNet` whose classes of frames pass through `Decoders`, except in training.
+    """A `VideoNet` whose frame logits are refined by `Decoders`, except in training.
 
-    `step` answers from the frames so far, and `forward` from all frames of its clip.
+    `step` predicts from the frames so far, and `forward` from all frames of its clip.
     """
 
     def __init__(self, config: CNNMambaConfig, outputs: tuple[OutputSpec, ...], sequence: nn.Module) -> None:
-        if others := [output.name for output in outputs if output.task != "frame_classification"]:
+        other_outputs = [output.name for output in outputs if output.task != "frame_classification"]
+        if other_outputs:
             raise ConfigError(
-                f"model.decoder=true is only for classes of frames, and not for {', '.join(others)}. Set it to false, "
-                "or choose other outputs=[…]."
+                f"model.decoder=true is only for classes of frames, and not for {', '.join(other_outputs)}. "
+                "Set it to false, or choose other outputs=[…]."
             )
         super().__init__(config, outputs, sequence)
         self.decoders = Decoders(
@@ -33,7 +34,7 @@ class DecodedNet(VideoNet):
         )
 
     def after_step(self, step: int) -> None:
-        """Forget decoders that came with the starting weights."""
+        """Reset any decoders that were loaded with the initial weights, because training makes them stale."""
         if step <= 1:
             self.decoders.reset()
 
@@ -43,19 +44,19 @@ class DecodedNet(VideoNet):
         logits = self.heads(hidden, None)
         return cast(Outputs, logits if self.training else self.decoders(logits, features, batch["frame_real"]))
 
-    def initial_state(self, batch: int) -> NetState:
-        """Return what ``batch`` streams start from. Its ``sequence`` also holds the state of the decoders."""
+    def initial_state(self, batch: int) -> StreamState:
+        """Return the initial state of ``batch`` streams. Its ``sequence`` also holds the state of the decoders."""
         state = super().initial_state(batch)
         return state._replace(sequence=(state.sequence, self.decoders.initial_state(batch)))
 
-    def step(self, frames: Batch, state: NetState) -> tuple[Outputs, NetState]:
+    def step(self, frames: Batch, state: StreamState) -> tuple[Outputs, StreamState]:
         """Continue a stream by one or more frames."""
-        of_network, of_decoders = state.sequence
+        network_state, decoder_state = state.sequence
         tokens, features = self.frames(frames, state.frames)
-        hidden, of_network = cast(Any, self.sequence).step(tokens, of_network)
-        found, of_decoders = self.decoders.step(self.heads(hidden, None), features, of_decoders)
-        return found, state._replace(frames=self.frames.remember(frames), sequence=(of_network, of_decoders))
+        hidden, network_state = cast(Any, self.sequence).step(tokens, network_state)
+        logits, decoder_state = self.decoders.step(self.heads(hidden, None), features, decoder_state)
+        return logits, state._replace(frames=self.frames.remember(frames), sequence=(network_state, decoder_state))
 
     def revise_answers(self, values: Outputs) -> Outputs:
-        """Answer for each frame of a recording again, now that its end is known."""
+        """Revise the predictions for all frames of a recording, once the whole recording is known."""
         return self.decoders.revise_answers(values)

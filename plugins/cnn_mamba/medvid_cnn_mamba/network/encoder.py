@@ -18,9 +18,10 @@ def average_pooled(images: Tensor, side: int) -> Tensor:
     height, width = images.shape[2:]
     if images.device.type != "mps" or height % side == width % side == 0:
         return F.adaptive_avg_pool2d(images, side)
-    rows, columns = (F.adaptive_avg_pool1d(torch.eye(size, device="cpu"), side).to(images) for size in (height, width))
+    row_weights = F.adaptive_avg_pool1d(torch.eye(height, device="cpu"), side).to(images)
+    column_weights = F.adaptive_avg_pool1d(torch.eye(width, device="cpu"), side).to(images)
     with torch.autocast("mps", enabled=False):
-        return rows.T @ images @ columns
+        return row_weights.T @ images @ column_weights
 
 
 class FrameEncoder(nn.Module):
@@ -29,8 +30,8 @@ class FrameEncoder(nn.Module):
     Args:
         name: any model name of timm, e.g. ``convnextv2_atto``; or `NO_ENCODER`, which has no features.
         drop_path: probability of skipping a residual branch.
-        size: side of a frame in pixels, for a network that is built for one size; 0: timm's own.
-        frozen: whether it is left as it is by training.
+        size: side of a frame in pixels, for a network that is built for one size; 0: timm's default.
+        frozen: whether its parameters are excluded from training.
 
     Raises:
         ConfigError: timm has no such model, or the model gives no features.
@@ -43,10 +44,12 @@ class FrameEncoder(nn.Module):
         self.name = name
         self.frozen = frozen
         if name == NO_ENCODER:
-            self.net, self.width = nn.Identity(), 0
+            self.net = nn.Identity()
+            self.width = 0
             return
         options: dict[str, Any] = {"drop_path_rate": drop_path} if drop_path else {}
-        options |= {"img_size": size} if size else {}
+        if size:
+            options["img_size"] = size
         self.net = create_backbone(name, num_classes=0, **options)
         self.net.to(memory_format=torch.channels_last)  # a third less time on a CPU
         # the width in front of the classifier, which differs from num_features in some networks (mobilenetv3)
@@ -56,7 +59,7 @@ class FrameEncoder(nn.Module):
 
     @property
     def last_stage(self) -> str:
-        """The module of ``net`` that gives the last feature maps [N,C,h,w]; empty for a network of another kind."""
+        """The name of the module in ``net`` with the last feature maps [N,C,h,w]; empty if it is not convolutional."""
         stages = getattr(self.net, "feature_info", None)
         if not isinstance(stages, list) or getattr(self.net, "output_fmt", "NCHW") != "NCHW":
             return ""
@@ -64,11 +67,11 @@ class FrameEncoder(nn.Module):
         return name if any(isinstance(layer, nn.Conv2d) for layer in self.net.get_submodule(name).modules()) else ""
 
     def train(self, mode: bool = True) -> FrameEncoder:
-        """Set the mode; what is frozen stays in evaluation mode."""
+        """Set the training mode. A frozen encoder stays in evaluation mode."""
         return super().train(mode and not self.frozen)
 
     def fit_frames(self, frames: Tensor) -> Tensor:
-        """Return frames [M,C,H,W] at a size that ``net`` takes."""
+        """Return frames [M,C,H,W] at a size that ``net`` accepts."""
         return fit_frames(self.net, frames)
 
     def forward(self, video: Tensor) -> Tensor:
@@ -80,36 +83,46 @@ class FrameEncoder(nn.Module):
 
 
 class MotionBranch(nn.Module):
-    """The changes since the previous frame (0 for the first), downsized: speckle changes more than moving objects do.
+    """Motion features from the difference between each frame and the previous one (0 for the first frame).
 
-    They are the difference itself on 16 x 16 fields, each a feature, so that a linear layer can tell what moves where,
-    in which direction and how fast; and the features that a small convolutional network computes from it, on 4 x 4
-    fields.
+    The difference image is downsampled first, because speckle changes more than moving objects do. The features are
+    the difference itself on a 16 x 16 grid, from which a linear layer can infer the position, direction and speed of
+    motion; and the output of a small convolutional network on a 4 x 4 grid.
     """
 
-    SIDE, FIELDS, CONVOLVED = 32, 16, 4
+    SIDE = 32
+    """The side length to which the difference image is downsampled."""
+    DIFFERENCE_GRID = 16
+    FEATURE_GRID = 4
 
     def __init__(self, width: int) -> None:
         super().__init__()
         widths = (max(1, width // 4), max(1, width // 2), width)
         layers: list[nn.Module] = []
-        for source, target in zip((3, *widths), widths, strict=False):
-            # no norm for each frame separately: that would remove how fast things move
-            layers += [nn.Conv2d(source, target, 3, stride=2, padding=1), nn.BatchNorm2d(target), nn.GELU()]
+        for in_channels, out_channels in zip((3, *widths), widths, strict=False):
+            # Per-frame normalisation would remove the speed of the motion, so this uses batch normalisation.
+            layers += [
+                nn.Conv2d(in_channels, out_channels, 3, stride=2, padding=1),
+                nn.BatchNorm2d(out_channels),
+                nn.GELU(),
+            ]
         self.net = nn.Sequential(*layers)
-        self.width = 3 * self.FIELDS**2 + width * self.CONVOLVED**2
+        self.width = 3 * self.DIFFERENCE_GRID**2 + width * self.FEATURE_GRID**2
 
-    def forward(self, video: Tensor, before: Tensor | None = None) -> Tensor:
-        """Return the features of the change.
+    def forward(self, video: Tensor, previous_frame: Tensor | None = None) -> Tensor:
+        """Return the motion features of each frame.
 
         Args:
             video: [B,T,C,H,W].
-            before: the frame in front of the first [B,C,H,W]; None: there is none.
+            previous_frame: the frame before the first [B,C,H,W], or None at the start of a video.
 
         Returns:
             [B,T,D].
         """
-        previous = torch.cat([(video[:, 0] if before is None else before)[:, None], video[:, :-1]], 1)
-        change = average_pooled((video - previous).flatten(0, 1), self.SIDE)
-        plain = average_pooled(change, self.FIELDS).flatten(1)
-        return torch.unflatten(torch.cat([plain, self.net(change).flatten(1)], 1), 0, video.shape[:2])
+        if previous_frame is None:
+            previous_frame = video[:, 0]
+        previous_frames = torch.cat([previous_frame[:, None], video[:, :-1]], 1)
+        difference = average_pooled((video - previous_frames).flatten(0, 1), self.SIDE)
+        coarse_difference = average_pooled(difference, self.DIFFERENCE_GRID).flatten(1)
+        features = torch.cat([coarse_difference, self.net(difference).flatten(1)], 1)
+        return torch.unflatten(features, 0, video.shape[:2])

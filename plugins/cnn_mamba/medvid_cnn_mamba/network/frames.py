@@ -1,4 +1,4 @@
-"""From frames to the tokens that the temporal network reads."""
+"""The embedding of frames as the tokens that the temporal network reads."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -15,18 +15,19 @@ from medvid_core.errors import DataError
 from medvid_standard.prepare import CachedFeatures, ClipPlan
 
 
-class Frames(nn.Module):
-    """From frames to the tokens of a sequence.
+class FrameEmbedding(nn.Module):
+    """Embeds each frame as one token.
 
-    The sum of three projections: the content of each frame, the changes since the previous one, and the time since
-    then.
+    A token is the sum of up to three projections: of the frame's appearance, of the motion since the previous frame,
+    and of the time since that frame.
     """
 
     def __init__(self, config: VideoNetConfig) -> None:
         super().__init__()
         self.encoder = FrameEncoder(config.encoder, config.drop_path, config.encoder_size, config.frozen)
         self.frozen_norm = config.frozen_norm
-        self.motion_size, self.probe_stride = config.motion_size, config.probe_stride
+        self.motion_size = config.motion_size
+        self.probe_stride = config.probe_stride
         self.motion: MotionEncoder | MotionBranch | None = None
         if config.motion_size:
             self.motion = MotionEncoder(config.motion_width, config.motion_size, config.frame_gain)
@@ -38,10 +39,10 @@ class Frames(nn.Module):
             self.project = nn.Sequential(nn.LayerNorm(self.encoder.width), nn.Linear(self.encoder.width, config.width))
         self.project_motion = None if self.motion is None else nn.Linear(self.motion.width, config.width)
         if self.project is not None and self.motion is not None:
-            # a clip's frames are nearly the same: their content starts at zero, or it would drown the changes
+            # A clip's frames look nearly the same. Their projection starts at zero, or it would mask the motion.
             nn.init.zeros_(cast(nn.Linear, self.project[1]).weight)
 
-    def train(self, mode: bool = True) -> Frames:
+    def train(self, mode: bool = True) -> FrameEmbedding:
         """Set the mode. With ``frozen_norm``, batch normalisation uses and keeps its stored statistics."""
         super().train(mode)
         for module in self.modules():
@@ -49,25 +50,28 @@ class Frames(nn.Module):
                 module.eval()
         return self
 
-    def forward(self, batch: Mapping[str, Any], before: FramesState | None = None) -> tuple[Tensor, Tensor]:
-        """Return tokens [B,T,D] of ``video`` [B,T,C,H,W], and the encoder's features that are in them, [B,T,E].
+    def forward(self, batch: Mapping[str, Any], previous: FramesState | None = None) -> tuple[Tensor, Tensor]:
+        """Return the tokens [B,T,D] of ``video`` [B,T,C,H,W], and the encoder features [B,T,E] that went into them.
 
         E is 0 if the temporal network does not read the encoder.
 
         Args:
             batch: the clip.
-            before: the previous frame of a stream.
+            previous: the previous frame of a stream.
         """
-        video, parts = self._pictures(batch), []
-        seen = video.new_zeros(*video.shape[:2], 0)
+        video = self._get_motion_input(batch)
+        embeddings = []
+        encoder_features = video.new_zeros(*video.shape[:2], 0)
         if self.project is not None:
-            seen = self.encode(batch)
-            parts.append(self.project(seen))
+            encoder_features = self.encode(batch)
+            embeddings.append(self.project(encoder_features))
         if self.motion is not None and self.project_motion is not None:
-            parts.append(self.project_motion(self.motion(video, None if before is None else before.frame)))
+            previous_frame = None if previous is None else previous.frame
+            embeddings.append(self.project_motion(self.motion(video, previous_frame)))
         if self.gap is not None:
-            parts.append(self.gap(self._gaps(batch["time_s"], before).to(parts[0])))
-        return sum(parts[1:], parts[0]), seen
+            gaps = self._compute_time_gaps(batch["time_s"], previous)
+            embeddings.append(self.gap(gaps.to(embeddings[0])))
+        return sum(embeddings[1:], embeddings[0]), encoder_features
 
     def encode(self, batch: Mapping[str, Any]) -> Tensor:
         """Return the encoder's features of every frame [B,T,E] or, with ``probe_stride``, of every n-th."""
@@ -81,14 +85,14 @@ class Frames(nn.Module):
             return clips
         settings = {"encoder": f"timm {self.encoder.name}", "motion": self.motion is not None}
         if not self.motion_size:
-            return CachedFeatures(self.encoder, self._cacheable, clips, settings).plan()
+            return CachedFeatures(self.encoder, self._compute_cache_entry, clips, settings).plan()
         settings["motion"] = False  # the entries hold no downsized frames
         return CachedFeatures(self.encoder, self.encoder, clips, settings, every=self.probe_stride).plan(pixels=True)
 
     def training_clips(self, clips: ClipPlan) -> ClipPlan | None:
-        """Return a plan with frames as small as the trained layers read them; None if those need the full size.
+        """Return a plan that loads frames at the motion network's size; None if the trained layers need the full size.
 
-        Augmentation then changes these frames. Cached features, if training needs any, are of the unchanged ones.
+        Augmentation then changes these frames. Any cached features are computed from the unaugmented ones.
         """
         if not (self.encoder.frozen and self.motion_size):
             return None
@@ -97,39 +101,40 @@ class Frames(nn.Module):
             return None
         return replace(clips, config=replace(clips.config, size=(self.motion_size, self.motion_size)))
 
-    def _cacheable(self, video: Tensor) -> Tensor:
+    def _compute_cache_entry(self, video: Tensor) -> Tensor:
         """Return the features of frames [B,T,E], followed by the downsized frames that the motion branch reads."""
-        seen: Tensor = self.encoder(video)
+        encoder_features: Tensor = self.encoder(video)
         if self.motion is None:
-            return seen
-        small = average_pooled(video.flatten(0, 1), MotionBranch.SIDE)
-        return torch.cat([seen, small.reshape(*video.shape[:2], -1)], 2)
+            return encoder_features
+        small_frames = average_pooled(video.flatten(0, 1), MotionBranch.SIDE)
+        return torch.cat([encoder_features, small_frames.reshape(*video.shape[:2], -1)], 2)
 
-    def _pictures(self, batch: Mapping[str, Any]) -> Tensor:
+    def _get_motion_input(self, batch: Mapping[str, Any]) -> Tensor:
         """Return the frames [B,T,C,H,W]; if cached features have replaced them, the downsized ones."""
         if "features" not in batch or not isinstance(self.motion, MotionBranch):
             return cast(Tensor, batch["video"])
-        small = batch["features"][..., self.encoder.width :]
-        return torch.unflatten(small, 2, (-1, MotionBranch.SIDE, MotionBranch.SIDE))
+        small_frames = batch["features"][..., self.encoder.width :]
+        return torch.unflatten(small_frames, 2, (-1, MotionBranch.SIDE, MotionBranch.SIDE))
 
-    def _gaps(self, times: Tensor, before: FramesState | None) -> Tensor:
+    def _compute_time_gaps(self, times: Tensor, previous: FramesState | None) -> Tensor:
         """Return log(1 + seconds since the previous frame), [B,T,1]; 0 where unknown.
 
         Raises:
             DataError: a clip has no times at all.
         """
-        looked_at = not times.is_meta and not torch.compiler.is_compiling()
-        if looked_at and on_host(times).isnan().all(1).any():
+        can_read_values = not times.is_meta and not torch.compiler.is_compiling()
+        if can_read_values and on_host(times).isnan().all(1).any():
             raise DataError(
                 "model.time_gaps=true needs the times of frames, but a video has neither time stamps nor a frame "
                 "rate. Train with model.time_gaps=false, or give the frame rate (column fps of a table of videos)."
             )
-        previous = torch.cat([(times[:, 0] if before is None else before.time)[:, None], times[:, :-1]], 1)
-        return (times - previous).nan_to_num(0).clamp(min=0).log1p()[..., None]
+        time_before_clip = times[:, 0] if previous is None else previous.time
+        previous_times = torch.cat([time_before_clip[:, None], times[:, :-1]], 1)
+        return (times - previous_times).nan_to_num(0).clamp(min=0).log1p()[..., None]
 
     def remember(self, batch: Mapping[str, Any]) -> FramesState:
-        """Return the information that the frames after this clip need."""
-        video = self._pictures(batch)
+        """Return the clip's last frame and its time, which the next step of a stream needs."""
+        video = self._get_motion_input(batch)
         times = batch["time_s"] if self.gap is not None else video.new_zeros(video.shape[:2])
         return FramesState(video[:, -1], times[:, -1])
 

@@ -1,4 +1,4 @@
-"""CNN-Mamba for anomalies without labels of frames: its frame encoder, followed by a memory of looks and motion."""
+"""Anomaly detection without frame labels: a frozen frame encoder, and a memory bank of normal appearance and motion."""
 
 from typing import cast
 
@@ -19,11 +19,11 @@ class MemoryNet(NormalMemory):
         super().__init__(FrameEncoder(config.encoder, size=config.encoder_size, frozen=True), outputs)
 
     def features(self, video: Video) -> Tensor:
-        """Return the cues [B,T,7] that are weighed into the score."""
+        """Return the seven cues per frame [B,T,7] that are weighted and combined into the anomaly score."""
         return self.describe_frames(cast(Batch, as_batch(self, video)))
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
-        """Take the features from the cache. The frames are read too, since places need their geometry."""
+        """Read the features from the cache. The frames are loaded too, because patch positions need their geometry."""
         if not self.frames.width:
             return clips
         settings = {"encoder": f"patches of timm {self.frames.encoder.name}"}

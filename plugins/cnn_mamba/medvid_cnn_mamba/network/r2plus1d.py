@@ -13,24 +13,28 @@ from medvid_core.tasks import task_of
 from medvid_standard.layers import Heads
 
 
-def _separated(source: int, middle: int, target: int) -> nn.Sequential:
+def _build_stem(in_channels: int, mid_channels: int, out_channels: int) -> nn.Sequential:
     """Return torchvision's stem for any width: 7x7 over space at half size, then 3 over time."""
     return nn.Sequential(
-        nn.Conv3d(source, middle, (1, 7, 7), stride=(1, 2, 2), padding=(0, 3, 3), bias=False),
-        nn.BatchNorm3d(middle),
+        nn.Conv3d(in_channels, mid_channels, (1, 7, 7), stride=(1, 2, 2), padding=(0, 3, 3), bias=False),
+        nn.BatchNorm3d(mid_channels),
         nn.ReLU(inplace=True),
-        nn.Conv3d(middle, target, (3, 1, 1), padding=(1, 0, 0), bias=False),
-        nn.BatchNorm3d(target),
+        nn.Conv3d(mid_channels, out_channels, (3, 1, 1), padding=(1, 0, 0), bias=False),
+        nn.BatchNorm3d(out_channels),
         nn.ReLU(inplace=True),
     )
 
 
-def _stage(source: int, target: int, blocks: int, stride: int) -> nn.Sequential:
+def _build_level(in_channels: int, out_channels: int, num_blocks: int, stride: int) -> nn.Sequential:
     downsample = None
-    if stride != 1 or source != target:
-        downsample = nn.Sequential(nn.Conv3d(source, target, 1, stride, bias=False), nn.BatchNorm3d(target))
-    first = BasicBlock(source, target, Conv2Plus1D, stride, downsample)
-    return nn.Sequential(first, *(BasicBlock(target, target, Conv2Plus1D) for _ in range(blocks - 1)))
+    if stride != 1 or in_channels != out_channels:
+        downsample = nn.Sequential(
+            nn.Conv3d(in_channels, out_channels, 1, stride, bias=False), nn.BatchNorm3d(out_channels)
+        )
+    first_block = BasicBlock(in_channels, out_channels, Conv2Plus1D, stride, downsample)
+    return nn.Sequential(
+        first_block, *(BasicBlock(out_channels, out_channels, Conv2Plus1D) for _ in range(num_blocks - 1))
+    )
 
 
 class R2Plus1D(nn.Module):
@@ -60,18 +64,18 @@ class R2Plus1D(nn.Module):
                     "of its values is of several frames at once. Choose another model, or outputs=[…] of whole clips."
                 )
         width = config.width
-        self.stem = _separated(3, max(1, 45 * width // 64), width)
-        self.layer1 = _stage(width, width, config.blocks[0], 1)
-        self.layer2 = _stage(width, 2 * width, config.blocks[1], 2)
-        self.layer3 = _stage(2 * width, 4 * width, config.blocks[2], 2)
-        self.layer4 = _stage(4 * width, 8 * width, config.blocks[3], 2)
+        self.stem = _build_stem(3, max(1, 45 * width // 64), width)  # torchvision has 45 middle channels at width 64
+        self.layer1 = _build_level(width, width, config.blocks[0], 1)
+        self.layer2 = _build_level(width, 2 * width, config.blocks[1], 2)
+        self.layer3 = _build_level(2 * width, 4 * width, config.blocks[2], 2)
+        self.layer4 = _build_level(4 * width, 8 * width, config.blocks[3], 2)
         self.heads = Heads(8 * width, outputs, config.dropout)
         for module in self.modules():
             if isinstance(module, nn.Conv3d):
                 nn.init.kaiming_normal_(module.weight, mode="fan_out", nonlinearity="relu")
 
     def features(self, video: Tensor) -> Tensor:
-        """[B,T,C,H,W] -> mean over time and space of the last stage [B,D]."""
+        """[B,T,C,H,W] -> mean over time and space of the last level [B,D]."""
         x = self.stem(video.transpose(1, 2))
         x = self.layer4(self.layer3(self.layer2(self.layer1(x))))
         return cast(Tensor, x.mean((2, 3, 4)))

@@ -1,7 +1,7 @@
-"""Spiking networks: convolutional, with the video's frames as time steps, wholly or behind an analog stem.
+"""Convolutional spiking neural networks (SNN) with one time step per frame, optionally behind a non-spiking stem.
 
 The neurons are spikingjelly's, called through functions that take and return the membrane voltages. So no state remains
-between forward passes, nothing has to be reset, and a stream is the same computation in pieces.
+between forward passes, nothing has to be reset, and streaming is the same computation in chunks.
 """
 
 from collections.abc import Mapping
@@ -17,21 +17,26 @@ from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import Heads, Pool, PoolState
 
-INSTALL = install_command("medvid-cnn-mamba[snn]")
+INSTALL_COMMAND = install_command("medvid-cnn-mamba[snn]")
 
 EXPECTED_RATE = 0.15
-"""Share of neurons firing per frame that the initial weights assume; equals the mean square of a layer's input."""
+"""The fraction of neurons firing per frame that the initialisation assumes: the mean square of a layer's input."""
 
 THRESHOLD = 1.0
+"""The membrane voltage at which a neuron fires."""
 
 
-def _spikingjelly() -> tuple[ModuleType, ModuleType]:
+def _import_spikingjelly() -> tuple[ModuleType, ModuleType]:
     try:
         from spikingjelly.activation_based import functional, surrogate
     except ImportError as error:
-        raise ConfigError(f"Spiking networks need spikingjelly 2.0 or later ({error}). Type: {INSTALL}") from error
+        raise ConfigError(
+            f"Spiking networks need spikingjelly 2.0 or later ({error}). Type: {INSTALL_COMMAND}"
+        ) from error
     if not hasattr(functional, "lif_multi_step"):
-        raise ConfigError(f"Spiking networks need spikingjelly 2.0 or later; an older one is here. Type: {INSTALL}")
+        raise ConfigError(
+            f"Spiking networks need spikingjelly 2.0 or later; an older one is here. Type: {INSTALL_COMMAND}"
+        )
     return functional, surrogate
 
 
@@ -45,7 +50,7 @@ class LIF(nn.Module):
 
     def __init__(self, tau: float) -> None:
         super().__init__()
-        functional, surrogate = _spikingjelly()
+        functional, surrogate = _import_spikingjelly()
         self.tau = tau
         self._run = functional.lif_multi_step
         self.surrogate = surrogate.ATan(alpha=2.0)
@@ -62,25 +67,25 @@ class LIF(nn.Module):
         """
         if voltage is None:
             voltage = torch.zeros_like(current[0], dtype=torch.promote_types(current.dtype, torch.float32))
-        spikes, after, _ = self._run(
+        spikes, new_voltage, _ = self._run(
             current, voltage, self.tau, False, THRESHOLD, 0.0, self.surrogate, detach_reset=True
         )
-        return spikes, after
+        return spikes, new_voltage
 
 
 def _initialise(weight: Tensor, mean_square: float) -> None:
-    """Draw weights that give unit variance for inputs of this mean square, so that neurons fire before any training."""
+    """Sample weights that give unit variance for inputs of this mean square, so that neurons fire before training."""
     nn.init.normal_(weight, std=(weight[0].numel() * mean_square) ** -0.5)
 
 
 class SpikingConv(nn.Module):
     """Convolution, batch normalisation, neurons. The output is binary."""
 
-    def __init__(self, source: int, target: int, stride: int, tau: float, mean_square: float) -> None:
+    def __init__(self, in_channels: int, out_channels: int, stride: int, tau: float, mean_square: float) -> None:
         super().__init__()
-        self.conv = nn.Conv2d(source, target, 3, stride, 1, bias=False)
+        self.conv = nn.Conv2d(in_channels, out_channels, 3, stride, 1, bias=False)
         _initialise(self.conv.weight, mean_square)
-        self.norm = nn.BatchNorm2d(target)
+        self.norm = nn.BatchNorm2d(out_channels)
         self.neurons = LIF(tau)
 
     def forward(self, x: Tensor, voltage: Tensor | None) -> tuple[Tensor, Tensor]:
@@ -89,23 +94,23 @@ class SpikingConv(nn.Module):
         return cast(tuple[Tensor, Tensor], self.neurons(torch.unflatten(current, 0, x.shape[:2]), voltage))
 
 
-class LastState(NamedTuple):
+class OutputLayerState(NamedTuple):
     """Voltages and spikes of the last layer after a frame, both [B,D]."""
 
     voltage: Tensor
     spikes: Tensor
 
 
-class SpikingLast(nn.Module):
-    """Neurons that see the whole frame and, optionally, their own spikes from the previous frame.
+class SpikingOutputLayer(nn.Module):
+    """The last spiking layer. Its input is the whole frame and, optionally, its own spikes from the previous frame.
 
     Currents are averaged over the frame after the weights, not spikes before them: an average of spikes is not binary
     and would cost multiplications.
     """
 
-    def __init__(self, source: int, width: int, recurrent: bool, tau: float) -> None:
+    def __init__(self, in_channels: int, width: int, recurrent: bool, tau: float) -> None:
         super().__init__()
-        self.project = nn.Conv2d(source, width, 1, bias=False)
+        self.project = nn.Conv2d(in_channels, width, 1, bias=False)
         # the mean over the frame keeps little more than the rate of a channel's spikes
         _initialise(self.project.weight, 2 * EXPECTED_RATE**2)
         self.norm = nn.BatchNorm1d(width)
@@ -114,20 +119,20 @@ class SpikingLast(nn.Module):
             _initialise(self.recurrent.weight, 10 * EXPECTED_RATE)  # a tenth of the input's variance
         self.neurons = LIF(tau)
 
-    def forward(self, x: Tensor, state: LastState | None) -> tuple[Tensor, LastState]:
+    def forward(self, x: Tensor, state: OutputLayerState | None) -> tuple[Tensor, OutputLayerState]:
         """Spikes [T,B,C,H,W] -> spikes [T,B,D]."""
         currents = self.norm(self.project(x.flatten(0, 1)).mean((2, 3)))
         currents = torch.unflatten(currents, 0, x.shape[:2])
         if self.recurrent is None:
             spikes, voltage = self.neurons(currents, None if state is None else state.voltage)
-            return spikes, LastState(voltage, spikes[-1])
-        voltage, last = (None, torch.zeros_like(currents[0])) if state is None else state
-        found = []
+            return spikes, OutputLayerState(voltage, spikes[-1])
+        voltage, last_spikes = (None, torch.zeros_like(currents[0])) if state is None else state
+        spike_train = []
         for current in currents:
-            spikes, voltage = self.neurons((current + self.recurrent(last))[None], voltage)
-            last = spikes[0]
-            found.append(last)
-        return torch.stack(found), LastState(voltage, last)
+            spikes, voltage = self.neurons((current + self.recurrent(last_spikes))[None], voltage)
+            last_spikes = spikes[0]
+            spike_train.append(last_spikes)
+        return torch.stack(spike_train), OutputLayerState(voltage, last_spikes)
 
 
 class Readout(nn.Module):
@@ -139,12 +144,13 @@ class Readout(nn.Module):
 
     def forward(self, spikes: Tensor, membrane: Tensor | None) -> tuple[Tensor, Tensor]:
         """Spikes [T,B,D] -> membranes [T,B,D], and the last of them."""
-        m = torch.zeros_like(spikes[0]) if membrane is None else membrane
-        found = []
-        for frame in spikes:
-            m = m + (frame - m) / self.tau
-            found.append(m)
-        return torch.stack(found), m
+        if membrane is None:
+            membrane = torch.zeros_like(spikes[0])
+        membranes = []
+        for frame_spikes in spikes:
+            membrane = membrane + (frame_spikes - membrane) / self.tau
+            membranes.append(membrane)
+        return torch.stack(membranes), membrane
 
 
 class SpikingState(NamedTuple):
@@ -154,13 +160,13 @@ class SpikingState(NamedTuple):
     """
 
     voltages: tuple[Tensor | None, ...]
-    last: LastState | None
+    last: OutputLayerState | None
     membrane: Tensor | None
     pool: PoolState
 
 
 class SpikingNet(nn.Module):
-    """Stages of spiking convolutions, a last spiking layer, a readout, and heads.
+    """A spiking network: levels of spiking convolutions, a last spiking layer, a leaky readout, and the task heads.
 
     The first convolution sees analog input: the frame, or the features of an analog stem. All others see spikes.
 
@@ -174,22 +180,23 @@ class SpikingNet(nn.Module):
 
     def __init__(self, config: SNNConfig, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__()
-        analog = config.analog_stages if isinstance(config, CNNSNNConfig) else 0
+        num_analog_levels = config.analog_stages if isinstance(config, CNNSNNConfig) else 0
         self.stem = nn.Sequential()
         self.body = nn.ModuleList()
-        source = 3
-        mean_square = 1.0 if analog == 0 else 0.5  # a normalised frame, or ReLU of normalised features
-        for stage, target in enumerate(config.widths):
-            for stride in (2, *[1] * (config.depth - 1)):
-                if stage < analog:
-                    conv = nn.Conv2d(source, target, 3, stride, 1, bias=False)
+        in_channels = 3
+        mean_square = 1.0 if num_analog_levels == 0 else 0.5  # a normalised frame, or ReLU of normalised features
+        for level, out_channels in enumerate(config.widths):
+            strides = [2] + [1] * (config.depth - 1)
+            for stride in strides:
+                if level < num_analog_levels:
+                    conv = nn.Conv2d(in_channels, out_channels, 3, stride, 1, bias=False)
                     nn.init.kaiming_normal_(conv.weight, nonlinearity="relu")
-                    self.stem.extend([conv, nn.BatchNorm2d(target), nn.ReLU(inplace=True)])
+                    self.stem.extend([conv, nn.BatchNorm2d(out_channels), nn.ReLU(inplace=True)])
                 else:
-                    self.body.append(SpikingConv(source, target, stride, config.tau, mean_square))
+                    self.body.append(SpikingConv(in_channels, out_channels, stride, config.tau, mean_square))
                     mean_square = EXPECTED_RATE
-                source = target
-        self.last = SpikingLast(config.widths[-1], config.width, config.recurrent, config.tau)
+                in_channels = out_channels
+        self.last = SpikingOutputLayer(config.widths[-1], config.width, config.recurrent, config.tau)
         self.readout = Readout(config.readout_tau)
         self.pool = Pool(config.width)
         self.heads = Heads(config.width, outputs, config.dropout)
@@ -201,11 +208,11 @@ class SpikingNet(nn.Module):
 
     def initial_state(self, batch: int) -> SpikingState:
         """Return the state from which ``batch`` streams start: all neurons at rest."""
-        like = next(self.heads.parameters())
-        return SpikingState((None,) * len(self.body), None, None, self.pool.initial_state(batch, like))
+        reference_parameter = next(self.heads.parameters())
+        return SpikingState((None,) * len(self.body), None, None, self.pool.initial_state(batch, reference_parameter))
 
     def step(self, frames: Mapping[str, Any], state: SpikingState) -> tuple[dict[str, Tensor], SpikingState]:
-        """Continue a stream by one or more frames; piece by piece this equals `forward` of the whole clip.
+        """Continue a stream by one or more frames. Chunk by chunk, this equals `forward` of the whole clip.
 
         Args:
             frames: a batch with the new frames, all of them real.
@@ -215,17 +222,19 @@ class SpikingNet(nn.Module):
             Outputs for the new frames and for all frames so far; and the new state.
         """
         video = frames["video"]
-        real = torch.ones(video.shape[:2], dtype=torch.bool, device=video.device)
-        return self._run(video, real, state)
+        is_real = torch.ones(video.shape[:2], dtype=torch.bool, device=video.device)
+        return self._run(video, is_real, state)
 
-    def _run(self, video: Tensor, real: Tensor, state: SpikingState) -> tuple[dict[str, Tensor], SpikingState]:
-        x = torch.unflatten(self.stem(video.transpose(0, 1).flatten(0, 1)), 0, (video.shape[1], video.shape[0]))
+    def _run(self, video: Tensor, is_real: Tensor, state: SpikingState) -> tuple[dict[str, Tensor], SpikingState]:
+        """Run the network from a state, and return its outputs and the new state. The layers take time first."""
+        frames = video.transpose(0, 1).flatten(0, 1)
+        x = torch.unflatten(self.stem(frames), 0, (video.shape[1], video.shape[0]))
         voltages = []
-        for layer, before in zip(self.body, state.voltages, strict=True):
-            x, voltage = layer(x, before)
+        for layer, previous_voltage in zip(self.body, state.voltages, strict=True):
+            x, voltage = layer(x, previous_voltage)
             voltages.append(voltage)
-        spikes, last = self.last(x, state.last)
+        spikes, output_state = self.last(x, state.last)
         membranes, membrane = self.readout(spikes, state.membrane)
         features = membranes.transpose(0, 1)
-        pooled, pool = self.pool.step(features, real, state.pool)
-        return self.heads(features, pooled), SpikingState(tuple(voltages), last, membrane, pool)
+        pooled, pool_state = self.pool.step(features, is_real, state.pool)
+        return self.heads(features, pooled), SpikingState(tuple(voltages), output_state, membrane, pool_state)

@@ -1,4 +1,7 @@
-"""A network over frames: encoder, motion, sequence, pool, heads. CNN-Mamba and its baselines all use this network."""
+"""The network that CNN-Mamba and its baselines share: frame embedding, temporal network, pooling and task heads.
+
+Shapes: B clips, T frames, D features of the temporal network, E features of the image encoder.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, cast
@@ -7,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid_cnn_mamba.config import CNNConfig, CNNTCNConfig, VideoNetConfig
-from medvid_cnn_mamba.network.frames import Frames, FramesState
+from medvid_cnn_mamba.network.frames import FrameEmbedding, FramesState
 from medvid_core import on_host, send
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
@@ -18,19 +21,29 @@ from medvid_standard.prepare import ClipPlan
 Batch = Mapping[str, Any]
 Outputs = dict[str, Tensor]
 
+DAYS_PER_YEAR = 365.25
+SECONDS_PER_DAY = 86_400
 
-class History(nn.Module):
-    """Forecasts the number at the next visit from what was measured, and what the network sees, at the earlier ones.
+MAX_VISIT_DISTANCE_DAYS = 0.5
+"""A frame belongs to a measurement's visit if their times differ by less than this."""
 
-    The network answers for every visit separately, so that it learns from all measurements (see `ByTask`), and a wrong
-    one can be told from a change. The forecast corrects the last measurement, knowing for both series the last value,
-    the mean and where a straight line leads: what a mixed model knows, twice.
+MAX_EXTRAPOLATION = 5
+"""The limit, in standard deviations, of how far a linear trend may lead away from the mean."""
+
+
+class VisitForecaster(nn.Module):
+    """Forecasts a value at the next visit from the measurements and the videos of earlier visits.
+
+    The video network estimates the value at every visit separately. It thus learns from all measurements (see
+    `ByTask`), and a wrong measurement can be distinguished from a real change. The forecast is the last measurement
+    plus a correction. An MLP computes this from the last value, the mean and the linear extrapolation of both series,
+    the measured and the estimated one. For each series, that is the information that a mixed-effects model uses.
 
     Args:
         outputs: the requested outputs: one number.
 
     Raises:
-        ConfigError: there are others.
+        ConfigError: the outputs are not exactly one number.
     """
 
     def __init__(self, outputs: tuple[OutputSpec, ...]) -> None:
@@ -38,19 +51,20 @@ class History(nn.Module):
         if [(output.task, len(output.classes)) for output in outputs] != [("regression", 1)]:
             raise ConfigError("model.history=true forecasts one number at the next visit. Choose outputs=[…].")
         self.output = outputs[0].name
-        # the mean and standard deviation of what is forecast: a network predicts in these units
-        self.center, self.scale = (outputs[0].center or (0.0,))[0], (outputs[0].scale or (1.0,))[0]
-        last = nn.Linear(32, 1)
-        self.correct = nn.Sequential(nn.Linear(8, 32), nn.GELU(), last)
-        nn.init.zeros_(last.weight)  # start from the last value carried forward
-        nn.init.zeros_(last.bias)
+        # The mean and standard deviation of the target. The network predicts standardised values.
+        self.center = (outputs[0].center or (0.0,))[0]
+        self.scale = (outputs[0].scale or (1.0,))[0]
+        output_layer = nn.Linear(32, 1)
+        self.correct = nn.Sequential(nn.Linear(8, 32), nn.GELU(), output_layer)
+        nn.init.zeros_(output_layer.weight)  # start from the last observation carried forward
+        nn.init.zeros_(output_layer.bias)
 
-    def forward(self, batch: Batch, answer: Callable[[Batch], Outputs]) -> Outputs:
-        """Return the forecast [B,1]; in training also the answer for each visit [B,8], NaN where the clip lacks it.
+    def forward(self, batch: Batch, predict_visits: Callable[[Batch], Outputs]) -> Outputs:
+        """Return the forecast [B,1]; in training also the estimate for each visit [B,8], NaN where it has no frames.
 
         Args:
             batch: clips that show all visits, one after the other.
-            answer: the network of single visits.
+            predict_visits: the video network, which is called with one clip per visit.
 
         Raises:
             DataError: nothing was measured before.
@@ -60,26 +74,33 @@ class History(nn.Module):
                 "model.history=true needs numbers measured at earlier visits, which these data lack. Name the number "
                 "with dataset.progression, or train with model.history=false."
             )
-        known = batch["history"][self.output]
-        years = (known[..., 1] / 365.25).nan_to_num(0)
-        measured = (known[..., 0] - self.center) / self.scale
-        there = measured.isfinite()
+        history = batch["history"][self.output]  # [B,8,2]: each measurement's value, and its age in days
+        years_ago = (history[..., 1] / DAYS_PER_YEAR).nan_to_num(0)
+        measured = (history[..., 0] - self.center) / self.scale
+        is_measured = measured.isfinite()
         measured = measured.nan_to_num(0)
-        clip, visit, frames, shown = _by_visit(batch, on_host(known)[..., 1])
-        answers = answer(frames)[self.output][:, 0].to(measured)
-        # where a clip lacks a visit, what was measured stands in
-        seen = torch.where(shown, measured.index_put((clip, visit), answers), measured)
-        last = measured[:, :1]
-        courses = (*_course(measured, years, there), seen[:, :1], *_course(seen, years, there))
-        about = [last, years[:, :1].sqrt(), there.sum(1, keepdim=True).to(last)]
-        found = {self.output: last + self.correct(torch.cat([*(value - last for value in courses), *about], 1))}
-        return {**found, f"{self.output}/visits": seen.where(shown, torch.nan)} if self.training else found
+        clip_indices, visit_indices, visit_batch, has_frames = _split_into_visits(batch, on_host(history)[..., 1])
+        predictions = predict_visits(visit_batch)[self.output][:, 0].to(measured)
+        # For a visit without frames, the measurement replaces the estimate.
+        estimated = torch.where(has_frames, measured.index_put((clip_indices, visit_indices), predictions), measured)
+        last_measured = measured[:, :1]
+        summaries = (
+            *_fit_linear_trend(measured, years_ago, is_measured),
+            estimated[:, :1],
+            *_fit_linear_trend(estimated, years_ago, is_measured),
+        )
+        context = [last_measured, years_ago[:, :1].sqrt(), is_measured.sum(1, keepdim=True).to(last_measured)]
+        differences = [summary - last_measured for summary in summaries]
+        outputs = {self.output: last_measured + self.correct(torch.cat([*differences, *context], 1))}
+        if self.training:
+            outputs[f"{self.output}/visits"] = estimated.where(has_frames, torch.nan)
+        return outputs
 
 
-def _by_visit(batch: Batch, days: Tensor) -> tuple[Tensor, Tensor, Outputs, Tensor]:
+def _split_into_visits(batch: Batch, days: Tensor) -> tuple[Tensor, Tensor, Outputs, Tensor]:
     """Cut clips into visits. A frame belongs to the nearest measurement, at most half a day away.
 
-    The visits are found on the host, since their number would have to wait for a GPU.
+    The visits are found on the CPU, because reading their number from a GPU would force a synchronisation.
 
     Args:
         batch: the clips.
@@ -87,40 +108,53 @@ def _by_visit(batch: Batch, days: Tensor) -> tuple[Tensor, Tensor, Outputs, Tens
 
     Returns:
         The clip [N] and measurement [N] that each visit belongs to; a batch of the visits; and which measurements have
-        frames [B,8]. If none has any, the batch holds the first clip, for processes that wait for gradients.
+        frames [B,8]. If none has any, the batch holds the first clip, so that distributed training still gets
+        gradients from this process.
     """
-    ago, frame_real = -on_host(batch["time_s"]) / 86_400, on_host(batch["frame_real"])
-    apart = (ago[:, None] - days[..., None].to(ago)).abs().nan_to_num(torch.inf)  # [B,8,T]
-    nearest = torch.zeros_like(apart, dtype=torch.bool).scatter(1, apart.argmin(1, keepdim=True), True)
-    inside = nearest & (apart < 0.5) & frame_real[:, None]
-    shown = inside.any(2)
-    clip, visit = shown.nonzero(as_tuple=True)
-    real = inside[clip, visit]
-    if not len(clip):
-        clip, visit, real = clip.new_zeros(1), visit.new_zeros(1), frame_real[:1]
-    order = (~real).int().argsort(dim=1, stable=True)[:, : int(real.sum(1).max())]
-    frames = {
-        name: batch[name][send(clip[:, None], batch[name].device), send(order, batch[name].device)]
+    frame_days_ago = -on_host(batch["time_s"]) / SECONDS_PER_DAY
+    frame_real = on_host(batch["frame_real"])
+    distance_days = (frame_days_ago[:, None] - days[..., None].to(frame_days_ago)).abs()  # [B,8,T]
+    distance_days = distance_days.nan_to_num(torch.inf)
+    nearest_visit = distance_days.argmin(1, keepdim=True)
+    is_nearest = torch.zeros_like(distance_days, dtype=torch.bool).scatter(1, nearest_visit, True)
+    is_in_visit = is_nearest & (distance_days < MAX_VISIT_DISTANCE_DAYS) & frame_real[:, None]
+    has_frames = is_in_visit.any(2)
+    clip_indices, visit_indices = has_frames.nonzero(as_tuple=True)
+    is_real = is_in_visit[clip_indices, visit_indices]
+    if not len(clip_indices):
+        clip_indices = clip_indices.new_zeros(1)
+        visit_indices = visit_indices.new_zeros(1)
+        is_real = frame_real[:1]
+    # Move each visit's frames to the front, and cut all visits to the length of the longest.
+    max_frames = int(is_real.sum(1).max())
+    frame_indices = (~is_real).int().argsort(dim=1, stable=True)[:, :max_frames]
+    visit_batch = {
+        name: batch[name][send(clip_indices[:, None], batch[name].device), send(frame_indices, batch[name].device)]
         for name in ("video", "time_s")
     }
-    clip, visit, real, shown = (
-        send(each, batch["video"].device) for each in (clip, visit, real.gather(1, order), shown)
-    )
-    return clip, visit, {**frames, "frame_real": real}, shown
+    device = batch["video"].device
+    visit_batch["frame_real"] = send(is_real.gather(1, frame_indices), device)
+    return send(clip_indices, device), send(visit_indices, device), visit_batch, send(has_frames, device)
 
 
-def _course(values: Tensor, years: Tensor, real: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the mean of values [B,8] measured so many years ago, and where their straight line is now, each [B,1]."""
-    weight = real.to(values)
+def _fit_linear_trend(values: Tensor, years: Tensor, is_measured: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the mean of past values [B,8], and their least-squares line extrapolated to the present, each [B,1].
+
+    ``years`` [B,8] is the age of each value.
+    """
+    weight = is_measured.to(values)
     count = weight.sum(1, keepdim=True).clamp(min=1)
-    mean, middle = ((x * weight).sum(1, keepdim=True) / count for x in (values, years))
-    apart = (years - middle) * weight
-    slope = (apart * (values - mean)).sum(1, keepdim=True) / (apart * apart).sum(1, keepdim=True).clamp(min=1e-3)
-    return mean, mean + (-slope * middle).clamp(-5, 5)
+    mean = (values * weight).sum(1, keepdim=True) / count
+    mean_years = (years * weight).sum(1, keepdim=True) / count
+    centred_years = (years - mean_years) * weight
+    sum_of_products = (centred_years * (values - mean)).sum(1, keepdim=True)
+    sum_of_squares = (centred_years * centred_years).sum(1, keepdim=True)
+    slope = sum_of_products / sum_of_squares.clamp(min=1e-3)
+    return mean, mean + (-slope * mean_years).clamp(-MAX_EXTRAPOLATION, MAX_EXTRAPOLATION)
 
 
-class NetState(NamedTuple):
-    """The state of a stream, whose size does not grow. ``sums`` are the linear probe's, and the number of frames."""
+class StreamState(NamedTuple):
+    """The fixed-size state of a stream. ``sums`` holds the linear probe's running sums, and the number of frames."""
 
     frames: FramesState | None
     sequence: State
@@ -129,14 +163,14 @@ class NetState(NamedTuple):
 
 
 class SequenceNet(nn.Module):
-    """Frames -> sequence: what `VideoNet` and `ForecastNet` share."""
+    """The base of `VideoNet` and `ForecastNet`: a frame embedding followed by a temporal network, ``sequence``."""
 
     sequence: nn.Module
 
     def __init__(self, config: VideoNetConfig) -> None:
         super().__init__()
         self.width = config.width
-        self.frames = Frames(config)
+        self.frames = FrameEmbedding(config)
 
     def features(self, video: Video) -> Tensor:
         """Return the temporal network's features [B,T,D], which the heads read."""
@@ -144,12 +178,16 @@ class SequenceNet(nn.Module):
 
     def _encode(self, batch: Batch) -> tuple[Tensor, Tensor]:
         """Return the features of the temporal network [B,T,D], and those of the encoder that it has read [B,T,E]."""
-        tokens, seen = self.frames(batch)
-        return self.sequence(tokens, batch["frame_real"]), seen
+        tokens, encoder_features = self.frames(batch)
+        return self.sequence(tokens, batch["frame_real"]), encoder_features
 
 
 def _start_stream(block: Any, *arguments: Any) -> Any:
-    """Return the first state of a block. ConfigError: the block cannot take a video step by step."""
+    """Return the initial stream state of a module.
+
+    Raises:
+        ConfigError: the module cannot process a video step by step.
+    """
     if not hasattr(block, "step") or getattr(block, "bidirectional", False):
         raise ConfigError(
             "This network looks ahead in time, so it cannot stream. Use a causal one, in which a replaced block has "
@@ -159,7 +197,7 @@ def _start_stream(block: Any, *arguments: Any) -> Any:
 
 
 class VideoNet(SequenceNet):
-    """Frames -> sequence -> pool -> heads.
+    """A frame embedding, a temporal network, pooling over time, and one head per output.
 
     Args:
         config: sizes.
@@ -169,11 +207,11 @@ class VideoNet(SequenceNet):
 
     def __init__(self, config: VideoNetConfig, outputs: tuple[OutputSpec, ...], sequence: nn.Module) -> None:
         super().__init__(config)
-        self.history = History(outputs) if config.history else None
+        self.history = VisitForecaster(outputs) if config.history else None
         self.sequence = sequence
-        # if only outputs for frames are requested, learnt pooling would get no training
-        clips = any(task_of(output).belongs_to != "frame" for output in outputs)
-        self.pool = Pool(config.width, config.pooling if clips else "mean")
+        # With only frame-level outputs, attention pooling would get no gradient.
+        has_clip_outputs = any(task_of(output).belongs_to != "frame" for output in outputs)
+        self.pool = Pool(config.width, config.pooling if has_clip_outputs else "mean")
         self.heads = Heads(config.width, outputs, config.dropout)
         self.linear: LinearProbe | None = None
         if config.linear_probe:
@@ -189,49 +227,55 @@ class VideoNet(SequenceNet):
         return self.frames.cached_clips(clips) if self.history is None else clips
 
     def training_clips(self, clips: ClipPlan) -> ClipPlan | None:
-        """Train on small frames if only the frozen encoder needs large ones; see `Frames.training_clips`."""
+        """Train on small frames if only the frozen encoder needs large ones; see `FrameEmbedding.training_clips`."""
         return self.frames.training_clips(clips)
 
     def after_step(self, step: int) -> None:
-        """Forget a linear probe that came with the starting weights."""
+        """Reset any linear probe that was loaded with the initial weights, because training makes it stale."""
         if self.linear is not None:
             self.linear.reset()
 
     @property
     def attribution_layer(self) -> str:
         """The module whose output [B*T,C,h,w] Grad-CAM explains; empty if there is none for all frames in order."""
-        if self.history is None and self.frames.project is None:
+        if self.history is not None:
+            return ""
+        if self.frames.project is None:
             return "frames.motion.net" if self.linear is None or self.linear.uses_network else ""
-        stage = self.frames.encoder.last_stage if self.history is None else ""
-        return f"frames.encoder.net.{stage}" if stage else ""
+        layer_name = self.frames.encoder.last_stage
+        return f"frames.encoder.net.{layer_name}" if layer_name else ""
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return every output of a batch with ``video`` [B,T,C,H,W] and ``frame_real`` [B,T]."""
-        return self._answer(batch) if self.history is None else self.history(batch, self._answer)
+        return self._predict(batch) if self.history is None else self.history(batch, self._predict)
 
-    def _answer(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
-        real = batch["frame_real"]
-        features, seen = self._encode(batch)
-        found: Outputs = self.heads(features, self.pool(features, real))
+    def _predict(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
+        """Return the outputs of the heads, combined with those of any linear probe outside training."""
+        is_real = batch["frame_real"]
+        features, encoder_features = self._encode(batch)
+        outputs: Outputs = self.heads(features, self.pool(features, is_real))
         if self.linear is None or self.training:
-            return found
+            return outputs
         if stride := self.frames.probe_stride:
-            seen, real = self.frames.encode(batch), real[:, ::stride]
-        return cast(Outputs, self.linear(found, self.linear.sums(seen, real)))
+            encoder_features = self.frames.encode(batch)
+            is_real = is_real[:, ::stride]
+        return cast(Outputs, self.linear(outputs, self.linear.sums(encoder_features, is_real)))
 
-    def initial_state(self, batch: int) -> NetState:
-        """Return what ``batch`` streams start from.
+    def initial_state(self, batch: int) -> StreamState:
+        """Return the initial state of ``batch`` streams.
 
         Raises:
-            ConfigError: this network looks ahead.
+            ConfigError: this network is not causal.
         """
         if self.history is not None:
             raise ConfigError("A network with model.history=true forecasts from whole histories, so it cannot stream.")
-        like = next(self.heads.parameters())
-        return NetState(None, _start_stream(self.sequence, batch), _start_stream(self.pool, batch, like))
+        reference_parameter = next(self.heads.parameters())
+        return StreamState(
+            None, _start_stream(self.sequence, batch), _start_stream(self.pool, batch, reference_parameter)
+        )
 
-    def step(self, frames: Mapping[str, Any], state: NetState) -> tuple[dict[str, Tensor], NetState]:
-        """Continue a stream by one or more frames; piece by piece this equals `forward` of the whole clip.
+    def step(self, frames: Mapping[str, Any], state: StreamState) -> tuple[dict[str, Tensor], StreamState]:
+        """Continue a stream by one or more frames. Chunk by chunk, this equals `forward` of the whole clip.
 
         Args:
             frames: a batch with the new frames, all of them real.
@@ -241,47 +285,53 @@ class VideoNet(SequenceNet):
             Outputs for the new frames and for all frames so far; and the new state.
         """
         video = frames["video"]
-        real = torch.ones(video.shape[:2], dtype=torch.bool, device=video.device)
-        tokens, seen = self.frames(frames, state.frames)
-        features, sequence = cast(Any, self.sequence).step(tokens, state.sequence)
-        pooled, pool = self.pool.step(features, real, state.pool)
-        found, sums = self.heads(features, pooled), state.sums
+        is_real = torch.ones(video.shape[:2], dtype=torch.bool, device=video.device)
+        tokens, encoder_features = self.frames(frames, state.frames)
+        features, sequence_state = cast(Any, self.sequence).step(tokens, state.sequence)
+        pooled, pool_state = self.pool.step(features, is_real, state.pool)
+        outputs = self.heads(features, pooled)
+        sums = state.sums
         if self.linear is not None:
-            earlier, count = sums or (None, real.new_zeros((), dtype=torch.long))
+            previous_sums, frame_count = sums or (None, is_real.new_zeros((), dtype=torch.long))
             if stride := self.frames.probe_stride:
-                seen = self.frames.encoder(video)
-                real = real & ((count + torch.arange(video.shape[1], device=video.device)) % stride == 0)
-            sums = (self.linear.sums(seen, real, earlier), count + video.shape[1])
-            found = self.linear(found, sums[0])
-        return found, NetState(self.frames.remember(frames), sequence, pool, sums)
+                encoder_features = self.frames.encoder(video)
+                frame_indices = frame_count + torch.arange(video.shape[1], device=video.device)
+                is_real = is_real & (frame_indices % stride == 0)
+            sums = (self.linear.sums(encoder_features, is_real, previous_sums), frame_count + video.shape[1])
+            outputs = self.linear(outputs, sums[0])
+        return outputs, StreamState(self.frames.remember(frames), sequence_state, pool_state, sums)
 
 
-class StagedNet(VideoNet):
-    """MS-TCN: what the first stage says of each frame is corrected by further ones (Farha & Gall, CVPR 2019).
+class MultiStageNet(VideoNet):
+    """MS-TCN (Farha & Gall, CVPR 2019): each further stage refines the frame logits of the stage before it.
 
     In training, the results of the earlier stages are also returned, as ``<output>/stage<k>``: the loss trains each.
     """
 
     def __init__(self, config: CNNTCNConfig, outputs: tuple[OutputSpec, ...], sequence: nn.Module) -> None:
         super().__init__(config, outputs, sequence)
-        self.refined = tuple(output.name for output in outputs if task_of(output).belongs_to == "frame")
-        labels = {output.name: 1 if output.task == "anomaly" else len(output.classes) for output in outputs}
+        self.refined_outputs = tuple(output.name for output in outputs if task_of(output).belongs_to == "frame")
+        num_logits = {output.name: 1 if output.task == "anomaly" else len(output.classes) for output in outputs}
         self.refinements = nn.ModuleList(
-            nn.ModuleList(Refinement(labels[name], config.stage_width, config.layers) for _ in range(config.stages - 1))
-            for name in self.refined
+            nn.ModuleList(
+                Refinement(num_logits[name], config.stage_width, config.layers) for _ in range(config.stages - 1)
+            )
+            for name in self.refined_outputs
         )
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return every output of a batch, see `VideoNet`."""
-        found = super().forward(batch)
-        for name, stages in zip(self.refined, self.refinements, strict=True):
-            for number, stage in enumerate(cast(nn.ModuleList, stages), 1):
-                before = found[name]
+        outputs = super().forward(batch)
+        for name, stages in zip(self.refined_outputs, self.refinements, strict=True):
+            for stage_number, stage in enumerate(cast(nn.ModuleList, stages), 1):
+                previous_logits = outputs[name]
                 if self.training:
-                    found[f"{name}/stage{number}"] = before
-                logits = stage(before[..., None] if before.ndim == 2 else before, batch["frame_real"])
-                found[name] = logits[..., 0] if before.ndim == 2 else logits
-        return found
+                    outputs[f"{name}/stage{stage_number}"] = previous_logits
+                logits = stage(
+                    previous_logits[..., None] if previous_logits.ndim == 2 else previous_logits, batch["frame_real"]
+                )
+                outputs[name] = logits[..., 0] if previous_logits.ndim == 2 else logits
+        return outputs
 
 
 class ForecastState(NamedTuple):
@@ -293,10 +343,10 @@ class ForecastState(NamedTuple):
 
 
 class ForecastNet(SequenceNet):
-    """Anomaly as surprise: a causal network, trained on normal videos, predicts the features of the next frame.
+    """Anomaly detection by prediction error: a causal network learns from normal videos to predict the next frame.
 
     score_t = 1 - cos(forecast made at t-1, features of frame t), in [0, 2]; the first frame scores 0. The frame encoder
-    is frozen: if trained too, it would make all features alike, and nothing would be a surprise.
+    is frozen: if it were trained too, its features would collapse to a constant, and the error would always be 0.
     """
 
     scores_error = True
@@ -311,7 +361,7 @@ class ForecastNet(SequenceNet):
         self.foresee = nn.Linear(config.width, self.frames.encoder.width)
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
-        """Take features from the cache if ``model.frozen`` asks for it; see `ClipPlan.adapt_to`."""
+        """Take features from the cache if ``model.frozen`` is set; see `ClipPlan.adapt_to`."""
         return self.frames.cached_clips(clips)
 
     def train(self, mode: bool = True) -> ForecastNet:
@@ -322,21 +372,22 @@ class ForecastNet(SequenceNet):
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the score [B,T]."""
-        features, seen = self._encode(batch)
-        return {self.output: self._score(seen, self.foresee(features), None)}
+        features, encoder_features = self._encode(batch)
+        return {self.output: self._score(encoder_features, self.foresee(features), None)}
 
-    def _score(self, seen: Tensor, forecast: Tensor, before: Tensor | None) -> Tensor:
-        first = seen[:, :1] if before is None else before
-        return 1 - torch.cosine_similarity(torch.cat([first, forecast[:, :-1]], 1), seen, dim=2)
+    def _score(self, encoder_features: Tensor, forecast: Tensor, previous_forecast: Tensor | None) -> Tensor:
+        """Return the cosine distance [B,T] between each frame's features and their forecast from the frame before."""
+        first_forecast = encoder_features[:, :1] if previous_forecast is None else previous_forecast
+        return 1 - torch.cosine_similarity(torch.cat([first_forecast, forecast[:, :-1]], 1), encoder_features, dim=2)
 
     def initial_state(self, batch: int) -> ForecastState:
-        """Return what ``batch`` streams start from."""
+        """Return the initial state of ``batch`` streams."""
         return ForecastState(None, _start_stream(self.sequence, batch), None)
 
     def step(self, frames: Mapping[str, Any], state: ForecastState) -> tuple[dict[str, Tensor], ForecastState]:
-        """Go on with a stream, as `VideoNet.step`."""
-        tokens, seen = self.frames(frames, state.frames)
-        features, sequence = cast(Any, self.sequence).step(tokens, state.sequence)
+        """Continue a stream by one or more frames, as `VideoNet.step` does."""
+        tokens, encoder_features = self.frames(frames, state.frames)
+        features, sequence_state = cast(Any, self.sequence).step(tokens, state.sequence)
         forecast = self.foresee(features)
-        score = self._score(seen, forecast, state.forecast)
-        return {self.output: score}, ForecastState(self.frames.remember(frames), sequence, forecast[:, -1:])
+        score = self._score(encoder_features, forecast, state.forecast)
+        return {self.output: score}, ForecastState(self.frames.remember(frames), sequence_state, forecast[:, -1:])
