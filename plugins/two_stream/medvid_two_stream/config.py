@@ -1,4 +1,8 @@
-"""Settings of the two-stream networks, of their baselines and of their loss. Nothing here imports torch."""
+"""Settings of the two-stream networks, of their baselines and of their loss. Nothing here imports torch.
+
+A network stream consists of a trunk (its backbone) and a classifier. Its input is one cue, such as ``rgb`` or ``flow``,
+or several cues joined as channels. Cues are computed from sample streams: the arrays that the loader puts in a batch.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -8,8 +12,8 @@ from typing import Any
 from medvid_core.config.settings import check_setting, require_choice
 from medvid_core.errors import ConfigError, did_you_mean
 
-PAIRS = ("shoulder", "elbow", "wrist", "hip", "knee", "ankle", "heel", "toe")
-JOINTS = ("nose", *(f"{side} {name}" for name in PAIRS for side in ("left", "right")))
+PAIRED_JOINTS = ("shoulder", "elbow", "wrist", "hip", "knee", "ankle", "heel", "toe")
+JOINTS = ("nose", *(f"{side} {name}" for name in PAIRED_JOINTS for side in ("left", "right")))
 """The points of the stream ``joints``, in order."""
 
 CUES: Mapping[str, tuple[tuple[str, ...], int]] = MappingProxyType(
@@ -18,10 +22,10 @@ CUES: Mapping[str, tuple[tuple[str, ...], int]] = MappingProxyType(
         "masked-rgb": (("video", "person_mask"), 3),
         "mask": (("person_mask",), 1),
         "flow": (("flow",), 2),
-        "skeleton": (("joints",), 1 + len(PAIRS)),
+        "skeleton": (("joints",), 1 + len(PAIRED_JOINTS)),
     }
 )
-"""Possible inputs of a stream: the sample streams they are made of, and their channels."""
+"""For each cue: the sample streams from which it is computed, and its number of channels."""
 
 SLOW_BLOCKS: Mapping[str, tuple[int, ...]] = MappingProxyType(
     {"slow_r50": (3, 4, 6, 3), "slow_r101": (3, 4, 23, 3), "slow_r152": (3, 8, 36, 3)}
@@ -41,42 +45,44 @@ ORIGINAL_TRUNKS = ("slow_r50", "resnet50")
 FUSIONS = ("separate", "sum", "concat", "learnt")
 
 
-def cues_of(name: str) -> tuple[str, ...]:
-    """Return the parts that an input joins channel by channel: ``rgb+flow`` gives ``rgb`` and ``flow``."""
+def split_cues(name: str) -> tuple[str, ...]:
+    """Return the cues that an input joins as channels: ``rgb+flow`` gives ``rgb`` and ``flow``."""
     return tuple(name.split("+"))
 
 
-def channels_of(name: str) -> int:
-    """Return the channels of an input."""
-    return sum(CUES[cue][1] for cue in cues_of(name))
+def count_channels(name: str) -> int:
+    """Return the number of channels of an input."""
+    return sum(CUES[cue][1] for cue in split_cues(name))
 
 
-def needed_streams(inputs: Sequence[str]) -> tuple[str, ...]:
+def list_needed_streams(inputs: Sequence[str]) -> tuple[str, ...]:
     """Return the sample streams that inputs are made of; the loader always gives ``video``."""
-    found = [stream for name in inputs for cue in cues_of(name) for stream in CUES[cue][0]]
-    return tuple(dict.fromkeys(("video", *found)))
+    streams = [stream for name in inputs for cue in split_cues(name) for stream in CUES[cue][0]]
+    return tuple(dict.fromkeys(("video", *streams)))
 
 
-def sees_single_frames(trunk: str) -> bool:
-    """Whether a trunk is a network of images."""
+def is_image_trunk(trunk: str) -> bool:
+    """Return whether a trunk is a 2D network, which processes each frame independently."""
     return trunk not in (*CLIP_TRUNKS, COMPACT)
 
 
-def _check_trunk(key: str, trunk: str, own: Sequence[str]) -> None:
-    """Refuse a trunk that is neither among the model's own nor a network of timm."""
-    if trunk in own:
+def _check_trunk(key: str, trunk: str, builtin_trunks: Sequence[str]) -> None:
+    """Raise a `ConfigError` unless the trunk is built in or is a timm network."""
+    if trunk in builtin_trunks:
         return
     import timm  # takes seconds
 
     if not timm.is_model(trunk):
         raise ConfigError(
-            f"model.{key}={trunk!r} cannot be used: it must be one of {', '.join(own)}, or a network of timm."
-            f"{did_you_mean(trunk, [*own, *timm.list_models()])}"
+            f"model.{key}={trunk!r} cannot be used: it must be one of {', '.join(builtin_trunks)}, "
+            "or a network of timm."
+            f"{did_you_mean(trunk, [*builtin_trunks, *timm.list_models()])}"
         )
 
 
 def _check_input(key: str, name: str) -> None:
-    cues = cues_of(name)
+    """Raise a `ConfigError` unless the input consists of known cues, none of them twice."""
+    cues = split_cues(name)
     for cue in cues:
         if cue not in CUES:
             raise ConfigError(
@@ -89,7 +95,7 @@ def _check_input(key: str, name: str) -> None:
 
 @dataclass
 class TrunkConfig:
-    """The network that looks at a clip.
+    """The backbone network (trunk) that computes the features of a clip.
 
     Attributes:
         trunk: ``slow_r50``, ``slow_r101``, ``slow_r152`` (PyTorchVideo's layout), torchvision's ``r3d_18``,
@@ -114,41 +120,42 @@ class TrunkConfig:
     compat: bool = False
 
     def __post_init__(self) -> None:
-        _check_trunk("trunk", self.trunk, self.trunks)
+        _check_trunk("trunk", self.trunk, self.builtin_trunks)
         check_setting(self.width >= 1, "model.width", self.width, "at least 1")
         if self.blocks and (len(self.blocks) != 4 or min(self.blocks) < 1):
             raise ConfigError(f"model.blocks={self.blocks} cannot be used: it must be four numbers of at least 1.")
         check_setting(0 <= self.dropout < 1, "model.dropout", self.dropout, "from 0 to below 1")
-        slow = [trunk for trunk in self.chosen if trunk in SLOW_BLOCKS]
-        if not slow and (self.width != 64 or self.blocks or self.scratch):
+        slow_trunks = [trunk for trunk in self.active_trunks if trunk in SLOW_BLOCKS]
+        if not slow_trunks and (self.width != 64 or self.blocks or self.scratch):
             raise ConfigError(
                 f"model.width, model.blocks and model.scratch apply to slow networks only; {self.trunk} "
                 "cannot be changed. Set model.width=64, model.blocks=[] and model.scratch=false."
             )
-        other = [trunk for trunk in self.chosen if trunk not in ORIGINAL_TRUNKS]
-        if self.compat and other:
+        non_original_trunks = [trunk for trunk in self.active_trunks if trunk not in ORIGINAL_TRUNKS]
+        if self.compat and non_original_trunks:
             raise ConfigError(
-                f"model.compat=true needs a trunk of the original: {', '.join(ORIGINAL_TRUNKS)}, not {other[0]}."
+                f"model.compat=true needs a trunk of the original: {', '.join(ORIGINAL_TRUNKS)}, "
+                f"not {non_original_trunks[0]}."
             )
 
     @property
-    def trunks(self) -> tuple[str, ...]:
-        """Trunks that this kind of network can have, besides those of timm."""
+    def builtin_trunks(self) -> tuple[str, ...]:
+        """The trunks that this model supports, besides those of timm."""
         return TRUNKS
 
     @property
-    def chosen(self) -> tuple[str, ...]:
-        """Trunks in use."""
+    def active_trunks(self) -> tuple[str, ...]:
+        """The trunk of each stream."""
         return (self.trunk,)
 
 
 @dataclass
 class TwoStreamConfig(TrunkConfig):
-    """Networks with different inputs from the same clip, and the fusion of their answers.
+    """Networks with different inputs from the same clip, and the fusion of their predictions.
 
     Attributes:
         trunk: the backbone: any ``trunk`` that the model ``attention-branch`` accepts; or ``compact``, a small network
-            that learns from random weights within minutes. If it sees single frames, its answers are averaged over the
+            that learns from random weights within minutes. The predictions of a 2D backbone are averaged over the
             clip.
         inputs: the input of each stream: ``rgb``, ``masked-rgb`` (the person alone), ``flow``, ``mask`` or ``skeleton``
             (the joints alone). ``+`` joins inputs as channels of one stream (early fusion), as in ``[rgb+flow+mask]``.
@@ -173,7 +180,7 @@ class TwoStreamConfig(TrunkConfig):
         for name in self.inputs:
             _check_input("inputs", name)
         if self.flow_trunk:
-            _check_trunk("flow_trunk", self.flow_trunk, self.trunks)
+            _check_trunk("flow_trunk", self.flow_trunk, self.builtin_trunks)
             if "flow" not in self.inputs:
                 raise ConfigError("model.flow_trunk is set and model.inputs has no 'flow'. Leave it out.")
         require_choice("model.fusion", self.fusion, FUSIONS)
@@ -181,23 +188,23 @@ class TwoStreamConfig(TrunkConfig):
             raise ConfigError(f"model.fusion={self.fusion} does not exist in the original. Set model.compat=false.")
 
     @property
-    def trunks(self) -> tuple[str, ...]:
-        """Trunks that this kind of network can have, besides those of timm."""
+    def builtin_trunks(self) -> tuple[str, ...]:
+        """The trunks that this model supports, besides those of timm."""
         return (*TRUNKS, COMPACT)
 
     @property
-    def chosen(self) -> tuple[str, ...]:
-        """Trunks in use."""
-        return tuple(self.trunk_of(name) for name in self.inputs)
+    def active_trunks(self) -> tuple[str, ...]:
+        """The trunk of each stream."""
+        return tuple(self.get_trunk(name) for name in self.inputs)
 
-    def trunk_of(self, name: str) -> str:
+    def get_trunk(self, name: str) -> str:
         """Return the trunk for an input."""
         return self.flow_trunk if name == "flow" and self.flow_trunk else self.trunk
 
 
 @dataclass
 class AttentionBranchConfig(TrunkConfig):
-    """A 3D network with an attention branch that tells it where to look (Fukui et al., CVPR 2019).
+    """A 3D network with an attention branch that weights its features by position (Fukui et al., CVPR 2019).
 
     Attributes:
         input: the input of the network: any one entry that ``inputs`` of the model ``two-stream`` accepts.
@@ -230,7 +237,7 @@ class CrossAttentionConfig(TrunkConfig):
 
 @dataclass
 class CNNLSTMConfig:
-    """An image network on each frame and an LSTM over the sequence, which answers for every frame.
+    """An image network on each frame and an LSTM over the sequence, with a prediction at every frame.
 
     Attributes:
         trunk: any network of timm, such as ``resnet50`` or ``resnet18``.
@@ -267,45 +274,47 @@ class TwoStreamLossConfig:
     class_weights: tuple[float, ...] = ()
 
 
-def two_stream_needs(config: TwoStreamConfig) -> tuple[str, ...]:
+def list_two_stream_inputs(config: TwoStreamConfig) -> tuple[str, ...]:
     """Return the sample streams that the network reads."""
-    return needed_streams(config.inputs)
+    return list_needed_streams(config.inputs)
 
 
-def single_needs(config: AttentionBranchConfig | CNNLSTMConfig) -> tuple[str, ...]:
+def list_single_stream_inputs(config: AttentionBranchConfig | CNNLSTMConfig) -> tuple[str, ...]:
     """Return the sample streams that a network of one input reads."""
-    return needed_streams((config.input,))
+    return list_needed_streams((config.input,))
 
 
-def cross_attention_needs(config: CrossAttentionConfig) -> tuple[str, ...]:
+def list_cross_attention_inputs(config: CrossAttentionConfig) -> tuple[str, ...]:
     """Return the sample streams that the network and its context are made of."""
-    return needed_streams((config.input, config.context))
+    return list_needed_streams((config.input, config.context))
 
 
 UPSTREAM_MODELS: Mapping[str, tuple[str, str]] = MappingProxyType(
     {"multi": ("slow_r50", ""), "single": ("resnet50", ""), "multi_single": ("slow_r50", "resnet50")}
 )
-"""The original's ``--model``: trunk, and that of the flow stream."""
+"""For each value of the original's ``--model``: the trunk, and the flow stream's trunk if it differs."""
 
 UPSTREAM_FUSIONS: Mapping[str, str] = MappingProxyType({"different_loss": "separate", "sum_loss": "sum"})
 
 
 def from_upstream(arguments: Mapping[str, Any]) -> TwoStreamConfig:
-    """Translate the original's ``model``, ``fusion`` and ``transfor_learning``, in its own arithmetic (``compat``).
+    """Translate the original's ``model``, ``fusion`` and ``transfor_learning`` into settings, with ``compat`` on.
 
     Raises:
         ConfigError: an unknown argument, a value that the original does not have, or its fusion ``concat``, which has
             no code there.
     """
-    known = {"model": UPSTREAM_MODELS, "fusion": UPSTREAM_FUSIONS, "transfor_learning": (True, False)}
+    valid_values = {"model": UPSTREAM_MODELS, "fusion": UPSTREAM_FUSIONS, "transfor_learning": (True, False)}
     for name, value in arguments.items():
-        if name not in known:
+        if name not in valid_values:
             raise ConfigError(
-                f"{name!r} does not change the original's network.{did_you_mean(name, known)} "
-                f"These do: {', '.join(known)}."
+                f"{name!r} does not change the original's network.{did_you_mean(name, valid_values)} "
+                f"These do: {', '.join(valid_values)}."
             )
-        if value not in known[name]:
-            raise ConfigError(f"{name}={value!r} is not one of the original's: {', '.join(map(str, known[name]))}.")
+        if value not in valid_values[name]:
+            raise ConfigError(
+                f"{name}={value!r} is not one of the original's: {', '.join(map(str, valid_values[name]))}."
+            )
     trunk, flow_trunk = UPSTREAM_MODELS[arguments.get("model", "multi")]
     return TwoStreamConfig(
         trunk=trunk,
@@ -317,18 +326,23 @@ def from_upstream(arguments: Mapping[str, Any]) -> TwoStreamConfig:
 
 
 def describe_variant(config: Mapping[str, Any]) -> str:
-    """Say how a network differs from the published two-stream network; see `ModelSpec.variant`."""
-    trunk, is_usual = config.get("trunk", TrunkConfig.trunk), config.get("width", 64) == 64 and not config.get("blocks")
-    if trunk == TrunkConfig.trunk and is_usual:
+    """Describe how a network differs from the published two-stream network; see `ModelSpec.variant`."""
+    trunk = config.get("trunk", TrunkConfig.trunk)
+    has_published_size = config.get("width", 64) == 64 and not config.get("blocks")
+    if trunk == TrunkConfig.trunk and has_published_size:
         return ""
-    difference = f"with the trunk {trunk}" + ("" if is_usual else " at another size")
+    difference = f"with the trunk {trunk}" + ("" if has_published_size else " at another size")
     return f"medvid's variant of two-stream, {difference}. The published method is train.method=paper"
 
 
-def implies(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Let a trial with ``preset=tiny`` take only the phantom's first patients: drawing one takes most of a second.
+def get_implied_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Limit a trial run with ``preset=tiny`` to the phantom's first patients: rendering one takes most of a second.
 
     Cross-validations and comparisons keep all patients, as their statistics need them.
     """
-    trial = [settings.get(key) for key in ("command", "preset", "dataset.name")] == ["train", "tiny", "gait-phantom"]
-    return {"dataset.patients": 16} if trial else {}
+    is_trial = (
+        settings.get("command") == "train"
+        and settings.get("preset") == "tiny"
+        and settings.get("dataset.name") == "gait-phantom"
+    )
+    return {"dataset.patients": 16} if is_trial else {}

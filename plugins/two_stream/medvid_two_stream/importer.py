@@ -1,4 +1,4 @@
-"""Published weights: Kinetics and ImageNet for the trunks, and checkpoints of the original."""
+"""Checkpoint import: Kinetics and ImageNet weights for the trunks, and checkpoints of the original implementation."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,124 +18,137 @@ from medvid_two_stream.config import (
     SLOW_BLOCKS,
     TORCHVISION_IMAGE,
     TrunkConfig,
-    channels_of,
-    cues_of,
-    sees_single_frames,
+    count_channels,
+    is_image_trunk,
+    split_cues,
 )
 from medvid_two_stream.network.attention import OneStream
 from medvid_two_stream.network.recurrent import CNNLSTM
 from medvid_two_stream.network.slow import SlowResNet
-from medvid_two_stream.network.stream import Published, Stream
-from medvid_two_stream.network.trunks import IMAGENET
+from medvid_two_stream.network.stream import CheckpointLayout, Stream
+from medvid_two_stream.network.trunks import IMAGENET_NORMALISATION
 from medvid_two_stream.network.two_stream import TwoStream
 
-COUNTERS = "*.num_batches_tracked"
-"""Number of batches seen by a normalisation: old files lack it, and nothing here reads it."""
+BATCH_COUNTER_KEYS = "*.num_batches_tracked"
+"""Batch normalisation's count of batches. Old files lack it, and nothing here reads it."""
 
-_RESNET = Published("conv1.weight", "fc", "", *IMAGENET)
+_RESNET_LAYOUT = CheckpointLayout("conv1.weight", "fc", "", *IMAGENET_NORMALISATION)
 _UPSTREAM_STREAMS = ("model_rgb.", "model_flow.")
-_SLOW_STEM = {"conv1": "blocks.0.conv", "bn1": "blocks.0.norm"}
-_SLOW_BLOCK = {
+_SLOW_STEM_NAMES = {"conv1": "blocks.0.conv", "bn1": "blocks.0.norm"}
+_SLOW_BLOCK_NAMES = {
     **{f"conv{number}": f"branch2.conv_{letter}" for number, letter in enumerate("abc", 1)},
     **{f"bn{number}": f"branch2.norm_{letter}" for number, letter in enumerate("abc", 1)},
     "downsample.0": "branch1_conv",
     "downsample.1": "branch1_norm",
 }
-"""What a slow network calls the layers of a ResNet's block."""
+"""The layer names of a ResNet block, mapped to those of a slow network's block."""
 
 
 @dataclass(frozen=True)
-class _Part:
-    """A trunk of a model: its name, its path, its input, and the names in published files."""
+class _TrunkInfo:
+    """One trunk of a model, as a target for pretrained weights.
+
+    Attributes:
+        trunk: the architecture's name.
+        prefix: the prefix of its keys in the model's state dict.
+        input: the name of its input, such as ``rgb``.
+        published: the layout of this architecture's published checkpoints.
+        is_slow: whether it is a slow 3D ResNet.
+        classifier_keys: a pattern for the keys of its classifier, which keeps its random initialisation.
+        keeps_stem: whether the pretrained first convolution is loaded.
+    """
 
     trunk: str
     prefix: str
     input: str
-    published: Published
+    published: CheckpointLayout
     slow: bool
-    fresh: str
+    classifier_keys: str
     keeps_stem: bool = True
 
 
-def _parts(model: nn.Module) -> Iterator[_Part]:
+def _list_trunks(model: nn.Module) -> Iterator[_TrunkInfo]:
+    """Yield the trunks of a model. Streams that a user has replaced are skipped."""
     if isinstance(model, CNNLSTM):
-        published = _RESNET if model.config.trunk in TORCHVISION_IMAGE else model.cnn.body.published
-        yield _Part(model.config.trunk, f"cnn.{published.inside}", model.config.input, published, False, "cnn.fc.*")
+        published = _RESNET_LAYOUT if model.config.trunk in TORCHVISION_IMAGE else model.cnn.body.published
+        yield _TrunkInfo(
+            model.config.trunk, f"cnn.{published.key_prefix}", model.config.input, published, False, "cnn.fc.*"
+        )
         return
     if not isinstance(model, TwoStream | OneStream):
         return
     for name, stream in model.streams.items():
         if isinstance(stream, Stream):
-            inside = f"streams.{name}."
-            yield _Part(
-                trunk=model.config.trunk_of(name) if isinstance(model, TwoStream) else model.config.trunk,
-                prefix=inside + stream.published.inside,
+            stream_prefix = f"streams.{name}."
+            yield _TrunkInfo(
+                trunk=model.config.get_trunk(name) if isinstance(model, TwoStream) else model.config.trunk,
+                prefix=stream_prefix + stream.published.key_prefix,
                 input=name,
                 published=stream.published,
                 slow=isinstance(stream, SlowResNet),
-                fresh=f"{inside}{stream.head_name}.*",
+                classifier_keys=f"{stream_prefix}{stream.head_name}.*",
                 keeps_stem=not model.config.compat,
             )
 
 
-def fitted_stem(weight: Tensor, name: str) -> Tensor:
+def fit_stem_to_input(weight: Tensor, name: str) -> Tensor:
     """Adapt a first convolution [O,3,…] for RGB images to another input.
 
     RGB keeps its weights. Channels joined to RGB start at 0, so that the network's features are unchanged at first. For
     an input of n channels without RGB, each channel gets the mean over RGB times 3/n, which keeps the scale (for flow:
     3/2).
     """
-    cues = cues_of(name)
+    cues = split_cues(name)
     if not {"rgb", "masked-rgb"} & set(cues):
-        channels = channels_of(name)
+        channels = count_channels(name)
         shape = (weight.shape[0], channels, *weight.shape[2:])
         return (weight.mean(1, keepdim=True) * 3 / channels).expand(shape).contiguous()
-    pieces = [
+    cue_weights = [
         weight if CUES[cue][1] == 3 else weight.new_zeros(weight.shape[0], CUES[cue][1], *weight.shape[2:])
         for cue in cues
     ]
-    return torch.cat(pieces, 1)
+    return torch.cat(cue_weights, 1)
 
 
 def import_slow(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     """Load PyTorchVideo's ``SLOW_8x8_R50``, ``_R101`` or ``_R152`` weights into every slow stream.
 
-    The classifier stays as initialised. The stem is fitted to each input (see `fitted_stem`); with ``compat`` it stays
-    as initialised, as in the original, which discards the published stem.
+    The classifier stays as initialised. The stem is fitted to each input (see `fit_stem_to_input`); with ``compat`` it
+    stays as initialised, as in the original, which discards the published stem.
 
     Raises:
         CheckpointError: the model has no slow stream, or keys are missing, unexpected or of another shape; the model is
             unchanged.
     """
-    parts = [part for part in _parts(model) if part.slow]
-    if not parts:
+    targets = [target for target in _list_trunks(model) if target.slow]
+    if not targets:
         raise CheckpointError("The model has no slow network. Set model.trunk=slow_r50, slow_r101 or slow_r152.")
     hint = 'model.trunk must name the depth of the file, with model.width=64 "model.blocks=[]" model.scratch=false.'
-    return _load_trunks(state, model, parts, "PyTorchVideo SLOW", hint)
+    return _load_trunks(state, model, targets, "PyTorchVideo SLOW", hint)
 
 
 def import_torchvision(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     """Load torchvision's weights of ``r3d_18``, ``r2plus1d_18``, ``mvit_v2_s``, ``swin3d_t`` or a ResNet.
 
     They go into every stream whose trunk names its first convolution as the file does; classifiers stay as initialised,
-    and stems are fitted to each input (see `fitted_stem`).
+    and stems are fitted to each input (see `fit_stem_to_input`).
 
     Raises:
         CheckpointError: no stream is of that kind, or keys are missing, unexpected or of another shape; the model is
             unchanged.
     """
-    parts = [part for part in _parts(model) if not part.slow and part.published.stem in state]
-    if not parts:
+    targets = [target for target in _list_trunks(model) if not target.slow and target.published.stem in state]
+    if not targets:
         raise CheckpointError("No network of the model fits this torchvision file. Set model.trunk.")
-    return _load_trunks(state, model, parts, "torchvision", "model.trunk must name the network of the file.")
+    return _load_trunks(state, model, targets, "torchvision", "model.trunk must name the network of the file.")
 
 
 def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     """Load an image network into every stream that it fits, from a checkpoint that holds it anywhere.
 
-    A network of single frames takes it as it is. A slow network is a ResNet-50, -101 or -152 with some convolutions
-    over time, and takes it inflated: the middle frame of each kernel gets the weights and the others 0, so that it
-    starts with the ResNet's features of every frame. Stems are fitted to each input (see `fitted_stem`).
+    A 2D network loads the weights unchanged. A slow network is a ResNet-50, -101 or -152 with some convolutions over
+    time, and loads them inflated: the middle frame of each kernel gets the weights and the others 0, so that it
+    starts with the ResNet's features of every frame. Stems are fitted to each input (see `fit_stem_to_input`).
 
     Raises:
         CheckpointError: the file fits no stream, or holds several such networks; the model is unchanged.
@@ -149,70 +162,74 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
         "Set model.trunk=resnet18 for a ResNet-18; resnet50, or slow_r50 with model.width=64, for a ResNet-50; and "
         "timm's name for any other network."
     )
-    parts = [part for part in _parts(model) if part.slow or sees_single_frames(part.trunk)]
-    if not parts:
+    targets = [target for target in _list_trunks(model) if target.slow or is_image_trunk(target.trunk)]
+    if not targets:
         raise CheckpointError(f"No network of the model fits this file. {hint}")
-    matches = {part.trunk: match_backbone(state, _build_reference(part, model)) for part in parts}
-    closest = min(parts, key=lambda part: matches[part.trunk].faults)
+    matches = {target.trunk: match_backbone(state, _build_reference(target, model)) for target in targets}
+    closest = min(targets, key=lambda target: matches[target.trunk].faults)
     match = matches[closest.trunk]
-    parts = [part for part in parts if part is closest or not matches[part.trunk].faults]
+    targets = [target for target in targets if target is closest or not matches[target.trunk].faults]
     is_resnet = closest.slow or closest.trunk in TORCHVISION_IMAGE
-    report = _load_trunks(match.tensors, model, parts, "timm", hint, _RESNET if is_resnet else closest.published)
+    report = _load_trunks(
+        match.tensors, model, targets, "timm", hint, _RESNET_LAYOUT if is_resnet else closest.published
+    )
     return replace(report, dropped=(*match.dropped.items(), *report.dropped))
 
 
-def _build_reference(part: _Part, model: nn.Module) -> nn.Module:
-    """Return, without memory, the network of RGB images whose weights a trunk takes."""
+def _build_reference(target: _TrunkInfo, model: nn.Module) -> nn.Module:
+    """Build, on the meta device, the 2D RGB network whose weights a trunk can load."""
     with torch.device("meta"):
-        if part.slow:
-            layers = cast(TrunkConfig, model.config).blocks or SLOW_BLOCKS[part.trunk]
+        if target.slow:
+            layers = cast(TrunkConfig, model.config).blocks or SLOW_BLOCKS[target.trunk]
             return cast(nn.Module, create_backbone("resnet50", num_classes=0, layers=layers))
-        net: nn.Module = create_backbone(part.trunk, num_classes=0)
-    if part.trunk not in TORCHVISION_IMAGE:
+        net: nn.Module = create_backbone(target.trunk, num_classes=0)
+    if target.trunk not in TORCHVISION_IMAGE:
         prune_backbone(net)
     return net
 
 
-def _inflated(key: str, value: Tensor, own: Mapping[str, Tensor], prefix: str) -> tuple[str, Tensor]:
-    """Return the name and value, in the slow network under ``prefix``, of an entry of a ResNet."""
+def _inflate_entry(key: str, value: Tensor, model_state: Mapping[str, Tensor], prefix: str) -> tuple[str, Tensor]:
+    """Convert one entry of a 2D ResNet's state dict to its key and value in the slow network under ``prefix``."""
     module, _, entry = key.rpartition(".")
     if block := re.fullmatch(r"layer(\d)\.(\d+)\.(.+)", module):
-        module = f"blocks.{block[1]}.res_blocks.{block[2]}.{_SLOW_BLOCK.get(block[3], block[3])}"
-    key = f"{_SLOW_STEM.get(module, module)}.{entry}"
-    if value.ndim != 4 or prefix + key not in own:
+        module = f"blocks.{block[1]}.res_blocks.{block[2]}.{_SLOW_BLOCK_NAMES.get(block[3], block[3])}"
+    key = f"{_SLOW_STEM_NAMES.get(module, module)}.{entry}"
+    if value.ndim != 4 or prefix + key not in model_state:
         return key, value
-    around = own[prefix + key].shape[2] // 2
-    return key, F.pad(value[:, :, None], (0, 0, 0, 0, around, around))
+    temporal_padding = model_state[prefix + key].shape[2] // 2
+    return key, F.pad(value[:, :, None], (0, 0, 0, 0, temporal_padding, temporal_padding))
 
 
 def _load_trunks(
     state: Mapping[str, Tensor],
     model: nn.Module,
-    parts: Sequence[_Part],
+    targets: Sequence[_TrunkInfo],
     source: str,
     hint: str,
-    published: Published | None = None,
+    published: CheckpointLayout | None = None,
 ) -> ImportReport:
-    """Load a file into several trunks; ``published`` describes the file if it is not of the trunks' own kind."""
-    published, own = published or parts[0].published, model.state_dict()
-    found: dict[str, Tensor] = {}
+    """Load one state dict into several trunks. ``published`` gives its layout, if that is not the trunks' own."""
+    published = published or targets[0].published
+    model_state = model.state_dict()
+    converted_state: dict[str, Tensor] = {}
     dropped: list[tuple[str, str]] = []
-    fresh = [name for name in own if not any(name.startswith(part.prefix) for part in parts)]
-    fresh += [COUNTERS, *(part.fresh for part in parts)]
+    new_keys = [name for name in model_state if not any(name.startswith(target.prefix) for target in targets)]
+    new_keys += [BATCH_COUNTER_KEYS, *(target.classifier_keys for target in targets)]
     for key, value in state.items():
         if key.startswith(f"{published.classifier}."):
             dropped.append((key, "the classifier of the published network"))
-        elif key == published.stem and not parts[0].keeps_stem:
+        elif key == published.stem and not targets[0].keeps_stem:
             dropped.append((key, "the original discards the published stem, and so does model.compat=true"))
-            fresh += [part.prefix + part.published.stem for part in parts]
+            new_keys += [target.prefix + target.published.stem for target in targets]
         else:
-            for part in parts:
-                name, fitted = key, fitted_stem(value, part.input) if key == published.stem else value
-                if part.slow and published is _RESNET:
-                    name, fitted = _inflated(key, fitted, own, part.prefix)
-                found[part.prefix + name] = fitted
-    report = load_strictly(model, found, source=source, dead={}, fresh=fresh, hint=hint)
-    if parts[0].keeps_stem:
+            for target in targets:
+                name = key
+                weight = fit_stem_to_input(value, target.input) if key == published.stem else value
+                if target.slow and published is _RESNET_LAYOUT:
+                    name, weight = _inflate_entry(key, weight, model_state, target.prefix)
+                converted_state[target.prefix + name] = weight
+    report = load_strictly(model, converted_state, source=source, dead={}, fresh=new_keys, hint=hint)
+    if targets[0].keeps_stem:
         normalised_as(model, published.mean, published.std)
     return replace(report, dropped=(*dropped, *report.dropped))
 
@@ -232,33 +249,47 @@ def import_upstream(state: Mapping[str, Tensor], model: nn.Module) -> ImportRepo
             "Checkpoints of the original are for the model two-stream with two classes and model.fusion=separate, sum "
             "or learnt."
         )
-    pictures = [name for name in model.streams if name != "flow"]
-    if len(pictures) > 1:
-        raise CheckpointError(f"The original has one stream beside flow, and the model has {', '.join(pictures)}.")
-    places = {"model_rgb.": pictures, "model_flow.": [name for name in model.streams if name == "flow"]}
-    dead = {"optical_flow_model.*": "RAFT, which preprocessing runs, not the network"}
-    dead |= {f"{theirs}*": "the model has no such stream" for theirs, ours in places.items() if not ours}
-    found: dict[str, Tensor] = {}
+    appearance_inputs = [name for name in model.streams if name != "flow"]
+    flow_inputs = [name for name in model.streams if name == "flow"]
+    if len(appearance_inputs) > 1:
+        raise CheckpointError(
+            f"The original has one stream beside flow, and the model has {', '.join(appearance_inputs)}."
+        )
+    unused_keys = {"optical_flow_model.*": "RAFT, which preprocessing runs, not the network"}
+    input_by_prefix = {}
+    for upstream_prefix, input_names in (("model_rgb.", appearance_inputs), ("model_flow.", flow_inputs)):
+        if input_names:
+            input_by_prefix[upstream_prefix] = input_names[0]
+        else:
+            unused_keys[f"{upstream_prefix}*"] = "the model has no such stream"
+    converted_state: dict[str, Tensor] = {}
     for key, value in state.items():
-        theirs = next((prefix for prefix in places if key.startswith(prefix) and places[prefix]), None)
-        if theirs is None:
-            found[key] = value
+        key_prefix = next((prefix for prefix in input_by_prefix if key.startswith(prefix)), None)
+        if key_prefix is None:
+            converted_state[key] = value
             continue
-        input_name = places[theirs][0]
-        name, fitted = _original(key.removeprefix(theirs), value, model.stream(input_name))
-        found[f"streams.{input_name}.{name}"] = fitted
+        input_name = input_by_prefix[key_prefix]
+        name, weight = _convert_upstream_entry(key.removeprefix(key_prefix), value, model.stream(input_name))
+        converted_state[f"streams.{input_name}.{name}"] = weight
     hint = (
         "model.trunk and model.flow_trunk must be those of the checkpoint: slow_r50 for 3D, resnet50 for 2D; "
         "model.scratch=true where it was trained from nothing."
     )
-    return load_strictly(model, found, source="Two_Stream_PyTorch", dead=dead, fresh=[COUNTERS, "weights"], hint=hint)
+    return load_strictly(
+        model,
+        converted_state,
+        source="Two_Stream_PyTorch",
+        dead=unused_keys,
+        fresh=[BATCH_COUNTER_KEYS, "weights"],
+        hint=hint,
+    )
 
 
-def _original(key: str, value: Tensor, stream: Stream) -> tuple[str, Tensor]:
-    """Return our name, within a stream, for a name of the original, and the converted value."""
+def _convert_upstream_entry(key: str, value: Tensor, stream: Stream) -> tuple[str, Tensor]:
+    """Convert one entry of the original's state dict to its key within a stream, and its value."""
     classifier = f"{stream.published.classifier}."
     if not key.startswith(classifier):
-        return stream.published.inside + key, value
+        return stream.published.key_prefix + key, value
     if not stream.classifier.one_logit:
         value = torch.cat([torch.zeros_like(value), value])
     return f"{stream.head_name}.proj.{key.removeprefix(classifier)}", value

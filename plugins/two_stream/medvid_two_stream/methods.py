@@ -1,4 +1,4 @@
-"""How the two-stream paper prepares its videos and trains its network. Imports no torch."""
+"""The preprocessing and training settings of the two-stream paper, for ``train.method=paper``. Imports no torch."""
 
 from dataclasses import replace
 
@@ -26,9 +26,9 @@ ORIGINAL: Settings = {
     "clip.std": (1.0, 1.0, 1.0),
     "train.batch_size": 3,
 }
-"""To reproduce the original's numbers: its arithmetic, and images in [0, 1] without normalisation."""
+"""The preset that reproduces the original's numbers: its computations, and images in [0, 1] without normalisation."""
 
-_NETWORK = Candidate(
+_PUBLISHED_NETWORK = Candidate(
     summary="a slow 3D ResNet-50 for each input",
     weights=KINETICS.name,
     cost=32.0,
@@ -36,8 +36,8 @@ _NETWORK = Candidate(
     least_steps=2000,
 )
 
-_SHORT = replace(
-    _NETWORK,
+_SHORT_CANDIDATE = replace(
+    _PUBLISHED_NETWORK,
     settings={
         "preprocess.size": 128,  # the flow of smaller frames blurs the limbs
         "augment.translate": 0.05,
@@ -55,6 +55,7 @@ _SHORT = replace(
     frames=5,
     least_steps=600,
 )
+"""The same network with smaller clips and faster training settings, for a short time budget."""
 
 METHODS = (
     PublishedMethod(
@@ -78,8 +79,8 @@ METHODS = (
             "train.patience": 5,
             "metrics": ("accuracy", "f1", "auroc", "precision", "recall"),
         },
-        network=_NETWORK,
-        short=_SHORT,
+        network=_PUBLISHED_NETWORK,
+        short=_SHORT_CANDIDATE,
         parts={"preprocess.person": DETECTOR, "preprocess.mask": POSE, "preprocess.flow": RAFT},
         substitutes={
             "weights": RESNET50.name,

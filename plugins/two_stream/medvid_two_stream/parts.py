@@ -1,8 +1,8 @@
-"""The pretrained networks that the two-stream method is made of, as downloads. Imports no torch."""
+"""Downloadable weights for the two-stream method: person detector, optical flow, pose and trunk. Imports no torch."""
 
 from medvid_core.specs import Weights
 
-POSE_ADDRESS = "https://storage.googleapis.com/mediapipe-models/pose_landmarker/{0}/float16/1/{0}.task"
+POSE_URL_TEMPLATE = "https://storage.googleapis.com/mediapipe-models/pose_landmarker/{0}/float16/1/{0}.task"
 
 
 def _describe_torchvision_file(name: str, stem: str, checksum: str, megabytes: int) -> Weights:
@@ -27,7 +27,7 @@ POSE = Weights(
     name="pose_landmarker_full",
     source="",
     file="pose_landmarker_full.task",
-    url=POSE_ADDRESS.format("pose_landmarker_full"),
+    url=POSE_URL_TEMPLATE.format("pose_landmarker_full"),
     page="https://ai.google.dev/edge/mediapipe/solutions/vision/pose_landmarker",
     megabytes=9,
     sha256="5134a3aad27a58b93da0088d431f366da362b44e3ccfbe3462b3827a839011b1",

@@ -1,4 +1,4 @@
-"""What this distribution offers. Imports no torch."""
+"""The plugin's entry point: it registers the gait models, their loss and their preprocessor. Imports no torch."""
 
 from dataclasses import replace
 
@@ -10,12 +10,12 @@ MEDVID_PLUGIN_API = (2, 11)
 
 _PAPER = "Chen et al., Two-stream 3D CNN with optical flow for adult spinal deformity, from videos of gait, 2023"
 _UPSTREAM = "https://github.com/ChenKaiXuSan/Two_Stream_PyTorch"
-_FAMILY = "https://github.com/ChenKaiXuSan/Skeleton_ASD_PyTorch"
+_BASELINES_UPSTREAM = "https://github.com/ChenKaiXuSan/Skeleton_ASD_PyTorch"
 
 # normalised as PyTorchVideo's Kinetics weights were trained
 _CLIP = ClipSpec(frames=17, size=(224, 224), mean=(0.45, 0.45, 0.45), std=(0.225, 0.225, 0.225))
 
-_EMBEDDED: Settings = {
+_PHANTOM_SETTINGS: Settings = {
     "preprocess.person": "background",
     "preprocess.mask": "background",
     "preprocess.flow": "dis",
@@ -27,16 +27,16 @@ _EMBEDDED: Settings = {
     "split.val": 0.2,
     "split.test": 0.25,
 }
-"""Settings for the phantom: its camera stands still, and nothing has to be downloaded."""
+"""Settings for the synthetic gait phantom. Its camera is static, so no network has to be downloaded."""
 
-_TINY: Settings = {
+_TINY_PRESET: Settings = {
     "clip.frames": 4,
     "clip.size": (32, 32),
     "optimizer.lr": 1e-2,
     "train.batch_size": 2,
 }
 
-_SMALL: Settings = {
+_SMALL_PRESET: Settings = {
     "clip.frames": 16,
     "clip.size": (64, 64),
     "optimizer.lr": 1e-3,
@@ -52,79 +52,79 @@ _COMPACT_TRUNK: Settings = {"model.trunk": "compact", "model.dropout": 0.0, "opt
 
 _SMALL_LSTM: Settings = {"model.features": 64, "model.hidden": 64}
 
-_SLOW_PRESETS = {"tiny": {**_TINY, **_TINY_TRUNK}, "small": {**_SMALL, **_SMALL_TRUNK}, "full": {}}
+_SLOW_PRESETS = {"tiny": {**_TINY_PRESET, **_TINY_TRUNK}, "small": {**_SMALL_PRESET, **_SMALL_TRUNK}, "full": {}}
 
-_TRUNK_WEIGHTS = {
+_TRUNK_IMPORTERS = {
     "slow": "medvid_two_stream.importer:import_slow",
     "torchvision": "medvid_two_stream.importer:import_torchvision",
     "timm": "medvid_two_stream.importer:import_timm",
 }
 
-_PLANNED: Settings = {
+_PLAN_SETTINGS: Settings = {
     "preprocess.flow": "dis",
     "optimizer.name": "adamw",
     "optimizer.weight_decay": 0.05,
     "schedule.name": "cosine",
     "schedule.warmup": 0.1,
 }
-"""What every plan sets. No network is needed to prepare the videos."""
+"""The settings that all candidates of ``preset=auto`` share. With them, optical flow needs no network."""
 
 _INSPECT = "medvid_two_stream.preprocess.walker:choose_framing"
 _DOWNLOADS = "medvid_two_stream.preprocess.walker:find_missing_network"
 
 
-def _candidates(
-    streams: int, shared: Settings, small: Settings = _PLANNED_TRUNK, small_cost: float = 0.4
+def _make_candidates(
+    num_streams: int, shared_settings: Settings, small_settings: Settings = _PLANNED_TRUNK, small_cost: float = 0.4
 ) -> tuple[Candidate, ...]:
-    """Return the networks for a GPU, for a CPU, and without a download.
+    """Return three candidates for ``preset=auto``: one for a GPU, one for a CPU, and one that needs no download.
 
     Args:
-        streams: the number of trunks; costs are those of one.
-        shared: settings of all three.
-        small: settings of the network without a download.
+        num_streams: the number of trunks; costs are those of one.
+        shared_settings: settings of all three.
+        small_settings: settings of the network without a download.
         small_cost: its cost.
     """
     from medvid.planning.authors import SpecialCandidate
 
-    on_cpu = {**_PLANNED, **shared, "preprocess.size": 128}
+    cpu_settings = {**_PLAN_SETTINGS, **shared_settings, "preprocess.size": 128}
     return (
         SpecialCandidate(
             summary="ImageNet's ResNet-50",
-            settings={**_PLANNED, **shared, "optimizer.lr": 1e-4},
+            settings={**_PLAN_SETTINGS, **shared_settings, "optimizer.lr": 1e-4},
             weights=RESNET50.name,
             sides=(160, 192, 224),
             frames=16,
-            cost=16.0 * streams,
-            memory=1.6 * streams,
+            cost=16.0 * num_streams,
+            memory=1.6 * num_streams,
             inspect=_INSPECT,
             downloads=_DOWNLOADS,
             least_steps=300,
         ),
         SpecialCandidate(
             summary="ImageNet's ResNet-18",
-            settings={**on_cpu, "optimizer.lr": 5e-4},
+            settings={**cpu_settings, "optimizer.lr": 5e-4},
             weights=RESNET18.name,
             sides=(64, 96, 128),
-            cost=4.2 * streams,
-            memory=0.4 * streams,
+            cost=4.2 * num_streams,
+            memory=0.4 * num_streams,
             inspect=_INSPECT,
             downloads=_DOWNLOADS,
             least_steps=2500,
         ),
         SpecialCandidate(
             summary="a small network from random weights",
-            settings={**on_cpu, "preprocess.size": 64, "optimizer.lr": 3e-3, **small},
+            settings={**cpu_settings, "preprocess.size": 64, "optimizer.lr": 3e-3, **small_settings},
             sides=(64,),
             inspect=_INSPECT,
             downloads=_DOWNLOADS,
-            cost=small_cost * streams,
-            memory=0.4 * streams,
+            cost=small_cost * num_streams,
+            memory=0.4 * num_streams,
             least_steps=300,
         ),
     )
 
 
-_WEIGHTS = (
+_WEIGHTS_LICENSE = (
     "none included; PyTorchVideo's Kinetics weights are Apache-2.0 and torchvision's BSD-3-Clause, both trained on "
     "data with terms of their own"
 )
@@ -132,38 +132,38 @@ _WEIGHTS = (
 
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
-    """The two-stream network and its baselines. All read the same clips, and have the same recipe."""
-    from medvid_two_stream.backbones import FOR_LSTM, FOR_STREAMS
+    """Register the two-stream network and its baselines. All read the same clips, and have the same recipe."""
+    from medvid_two_stream.backbones import LSTM_BACKBONES, STREAM_BACKBONES
     from medvid_two_stream.methods import METHODS, ORIGINAL, RECIPE
     from medvid_two_stream.parts import KINETICS
     from medvid_two_stream.tables import TABLES
 
-    config = "medvid_two_stream.config"
+    config_module = "medvid_two_stream.config"
     attention_branch = ModelSpec(
         name="attention-branch",
         tasks=("classification",),
         build="medvid_two_stream.network.attention:AttentionBranch",
-        config=f"{config}:AttentionBranchConfig",
+        config=f"{config_module}:AttentionBranchConfig",
         heads=(Head(name="attention branch", output="*/branch", trained_by=({"loss": "two-stream"},)),),
         presets=_SLOW_PRESETS,
-        candidates=_candidates(1, {}),
+        candidates=_make_candidates(1, {}),
         clip=_CLIP,
         inherits_clips=False,
-        streams=f"{config}:single_needs",
+        streams=f"{config_module}:single_needs",
         recipe={"dataset": "gait-phantom", **RECIPE},
-        embedded=_EMBEDDED,
-        implies=f"{config}:implies",
-        importers=_TRUNK_WEIGHTS,
+        embedded=_PHANTOM_SETTINGS,
+        implies=f"{config_module}:implies",
+        importers=_TRUNK_IMPORTERS,
         recognises="medvid_two_stream.backbones:recognise_for_streams",
         shard_units=("Block",),
         capturable=True,
         card=Card(
             summary="A 3D network with a branch that shows where to look and is also trained to classify.",
             paper="Fukui et al., Attention Branch Network, CVPR 2019",
-            upstream=_FAMILY,
+            upstream=_BASELINES_UPSTREAM,
             code_license="Apache-2.0",
-            weights_license=_WEIGHTS,
-            weights=FOR_STREAMS,
+            weights_license=_WEIGHTS_LICENSE,
+            weights=STREAM_BACKBONES,
             reproduced="number and shapes of the parameters of the upstream code",
         ),
     )
@@ -171,19 +171,19 @@ def medvid_models() -> list[ModelSpec]:
         attention_branch,
         name="two-stream",
         build="medvid_two_stream.network.two_stream:TwoStream",
-        config=f"{config}:TwoStreamConfig",
+        config=f"{config_module}:TwoStreamConfig",
         heads=(),
         presets={**_SLOW_PRESETS, "original": ORIGINAL},
         candidates=(
-            *_candidates(2, {}, _COMPACT_TRUNK, 0.35),
-            replace(_candidates(2, {})[-1], is_fallback=True),
+            *_make_candidates(2, {}, _COMPACT_TRUNK, 0.35),
+            replace(_make_candidates(2, {})[-1], is_fallback=True),
         ),
         methods=METHODS,
-        variant=f"{config}:describe_variant",
-        streams=f"{config}:two_stream_needs",
+        variant=f"{config_module}:describe_variant",
+        streams=f"{config_module}:two_stream_needs",
         tables=TABLES,
-        importers={**_TRUNK_WEIGHTS, "upstream": "medvid_two_stream.importer:import_upstream"},
-        upstream_config=f"{config}:from_upstream",
+        importers={**_TRUNK_IMPORTERS, "upstream": "medvid_two_stream.importer:import_upstream"},
+        upstream_config=f"{config_module}:from_upstream",
         trainable={"heads": ("streams.*.head.*", "streams.*.blocks.5.*", "joint", "weights")},
         card=Card(
             summary=(
@@ -194,8 +194,8 @@ def medvid_models() -> list[ModelSpec]:
             "SlowFast, ICCV 2019",
             upstream=_UPSTREAM,
             code_license="Apache-2.0",
-            weights_license=_WEIGHTS,
-            weights=(*FOR_STREAMS, KINETICS),
+            weights_license=_WEIGHTS_LICENSE,
+            weights=(*STREAM_BACKBONES, KINETICS),
             reproduced=(
                 "logits, losses and gradients of the original code, in all six of its combinations, on random "
                 "weights (preset=original). The paper's scores are not reproduced, because its videos are private"
@@ -206,31 +206,31 @@ def medvid_models() -> list[ModelSpec]:
         attention_branch,
         name="cnn-lstm",
         build="medvid_two_stream.network.recurrent:CNNLSTM",
-        config=f"{config}:CNNLSTMConfig",
+        config=f"{config_module}:CNNLSTMConfig",
         heads=(),
         presets={
             "tiny": {
-                **_TINY,
+                **_TINY_PRESET,
                 "model.trunk": "resnet18",
                 "model.features": 8,
                 "model.hidden": 8,
                 "model.layers": 1,
                 "optimizer.lr": 1e-3,
             },
-            "small": {**_SMALL, "model.trunk": "resnet18", **_SMALL_LSTM},
+            "small": {**_SMALL_PRESET, "model.trunk": "resnet18", **_SMALL_LSTM},
             "full": {},
         },
-        candidates=_candidates(1, _SMALL_LSTM, {"model.trunk": "resnet18", "optimizer.lr": 1e-3}, 4.2),
-        importers={source: _TRUNK_WEIGHTS[source] for source in ("torchvision", "timm")},
+        candidates=_make_candidates(1, _SMALL_LSTM, {"model.trunk": "resnet18", "optimizer.lr": 1e-3}, 4.2),
+        importers={source: _TRUNK_IMPORTERS[source] for source in ("torchvision", "timm")},
         recognises="medvid_two_stream.backbones:recognise_for_lstm",
         shard_units=(),
         card=Card(
             summary="An image network on each frame and an LSTM, which answers for every frame: a baseline.",
             paper="Donahue et al., CVPR 2015",
-            upstream=_FAMILY,
+            upstream=_BASELINES_UPSTREAM,
             code_license="Apache-2.0",
-            weights_license=_WEIGHTS,
-            weights=FOR_LSTM,
+            weights_license=_WEIGHTS_LICENSE,
+            weights=LSTM_BACKBONES,
             reproduced="logits of the upstream code on random weights",
         ),
     )
@@ -238,17 +238,17 @@ def medvid_models() -> list[ModelSpec]:
         attention_branch,
         name="cross-attention",
         build="medvid_two_stream.network.attention:CrossAttention",
-        config=f"{config}:CrossAttentionConfig",
+        config=f"{config_module}:CrossAttentionConfig",
         heads=(),
-        candidates=_candidates(1, {"model.context": "flow"}),
-        streams=f"{config}:cross_attention_needs",
+        candidates=_make_candidates(1, {"model.context": "flow"}),
+        streams=f"{config_module}:cross_attention_needs",
         card=Card(
             summary="A 3D network with cross-attention to the person's mask or optical flow.",
             paper="Vaswani et al., NeurIPS 2017 (attention)",
             upstream="https://github.com/ChenKaiXuSan/ClinicalGait-CrossAttention",
             code_license="Apache-2.0",
-            weights_license=_WEIGHTS,
-            weights=FOR_STREAMS,
+            weights_license=_WEIGHTS_LICENSE,
+            weights=STREAM_BACKBONES,
             reproduced="output of the upstream fusion module, which there attends to a clinician's map instead",
         ),
     )
@@ -257,7 +257,7 @@ def medvid_models() -> list[ModelSpec]:
 
 @hookimpl
 def medvid_losses() -> list[LossSpec]:
-    """The loss of the streams."""
+    """Register the loss of the streams."""
     return [
         LossSpec(
             name="two-stream",
@@ -276,7 +276,7 @@ def medvid_losses() -> list[LossSpec]:
 
 @hookimpl
 def medvid_preprocessors() -> list[PreprocessorSpec]:
-    """From the video of a walking person to the networks' inputs."""
+    """Register ``gait``, which turns the video of a walking person into the networks' inputs."""
     return [
         PreprocessorSpec(
             name="gait",

@@ -26,11 +26,11 @@ from medvid_two_stream.config import (
 )
 from medvid_two_stream.losses import TwoStreamLoss
 from medvid_two_stream.network.attention import AttentionBranch, CrossAttentionFusion
-from medvid_two_stream.network.decision import log_mean_probability, log_probability
-from medvid_two_stream.network.inputs import as_pictures, uniform_temporal_subsample
+from medvid_two_stream.network.decision import average_log_probabilities, pool_log_probabilities
+from medvid_two_stream.network.inputs import flatten_to_images, uniform_temporal_subsample
 from medvid_two_stream.network.recurrent import CNNLSTM
-from medvid_two_stream.network.slow import SlowResNet, head_window
-from medvid_two_stream.network.stream import ClipStream, FrameStream, Head, Published, Stream
+from medvid_two_stream.network.slow import SlowResNet, get_head_window
+from medvid_two_stream.network.stream import CheckpointLayout, ClipStream, FrameStream, Head, Stream
 from medvid_two_stream.network.two_stream import TwoStream
 
 LOGIT, LOSS, HALF, EXACT, GRADIENT = 2e-4, 1e-6, 1e-3, 0.0, 1e-4
@@ -99,7 +99,7 @@ def narrow_rows() -> Iterator[Row]:
 
 
 def wide(channels: int, scratch: bool) -> SlowResNet:
-    head = Head(2048, 2, window=head_window(scratch), one_logit=True)
+    head = Head(2048, 2, window=get_head_window(scratch), one_logit=True)
     return SlowResNet(channels, head, R50, 64, scratch).eval()
 
 
@@ -176,7 +176,7 @@ def stand_in(channels: int, per_frame: bool, scrambled: bool) -> Stream:
     kind = (nn.Conv2d, 3, 2) if per_frame else (nn.Conv3d, (1, 3, 3), (1, 2, 2))
     body = nn.Sequential(OrderedDict(c=kind[0](channels, 4, kind[1], kind[2]), relu=nn.ReLU()))
     head = Head(4, 2, one_logit=True, per_frame=per_frame)
-    published = Published("c.weight", "l")
+    published = CheckpointLayout("c.weight", "l")
     stream = FrameStream(body, head, published, scrambled) if per_frame else ClipStream(body, head, published)
     fill(stream, lambda key: key.replace("body.", "").replace("head.proj", "l"))
     return stream
@@ -186,7 +186,7 @@ def with_stand_ins(config: TwoStreamConfig) -> TwoStream:
     with torch.device("meta"):
         net = TwoStream(config, ASD)
     for name, channels in (("rgb", 3), ("flow", 2)):
-        net.streams[name] = stand_in(channels, config.trunk_of(name) == "resnet50", config.compat)
+        net.streams[name] = stand_in(channels, config.get_trunk(name) == "resnet50", config.compat)
     return net
 
 
@@ -214,10 +214,10 @@ def fusion_rows() -> Iterator[Row]:
     for case in read_json("fusion_logic")["cases"]:
         title, model, batch = f"{case['model']}, {case['fusion']}", case["model"], fusion_batch(case["T"])
         net = with_stand_ins(from_upstream({"model": model, "fusion": case["fusion"]}))
-        seen, logits = net.seen(batch), {}
+        seen, logits = net.build_inputs(batch), {}
         for name in ("rgb", "flow"):
             stream = net.stream(name)
-            pictures = as_pictures(seen[name], scrambled=True) if isinstance(stream, FrameStream) else seen[name]
+            pictures = flatten_to_images(seen[name], scrambled=True) if isinstance(stream, FrameStream) else seen[name]
             wanted = tensors[f"{model}.seen_{name}{'_u8' if name == 'rgb' else ''}"]
             yield compare(f"{title}: what {name} sees", pictures, wanted / 255 if name == "rgb" else wanted, EXACT)
             logits[name] = stream(seen[name])
@@ -266,7 +266,7 @@ def fixed_rows() -> Iterator[Row]:
             clip = wanted["clip_prob_mean_over_frames"]
             yield compare("clip_prob_mean_over_frames", outputs["asd"].softmax(1)[:, 1], clip, LOSS)
             real = batch["frame_real"]
-            mean = log_mean_probability([log_probability(each, real) for each in logits]).exp()
+            mean = average_log_probabilities([pool_log_probabilities(each, real) for each in logits]).exp()
             yield compare("the softmax of the output is the mean probability", outputs["asd"].softmax(1), mean, LOSS)
 
 
@@ -278,7 +278,7 @@ def scramble_rows() -> Iterator[Row]:
         (2, "flow_image_k_planes_as_(component,frame)"),
     ):
         planes = torch.cartesian_prod(torch.arange(channels), torch.arange(30)).view(1, channels, 30, 2, 1)
-        ours = as_pictures(planes, scrambled=True)[..., 0].tolist()
+        ours = flatten_to_images(planes, scrambled=True)[..., 0].tolist()
         yield same(key, ours, wanted[key])
 
 
@@ -295,7 +295,7 @@ def lstm_rows() -> Iterator[Row]:
     yield same("cnn_lstm: keys", [[key, shapes.get(key)] for key, _ in case["keys"]], case["keys"])
     fill(net, lambda key: key)
     clips = torch.cat([moving(4, 64, 8, seed=41 + number) for number in range(2)])
-    yield compare("cnn_lstm: logits", net.frames(clips).flatten(0, 1), case["logits"], LOGIT)
+    yield compare("cnn_lstm: logits", net.classify_frames(clips).flatten(0, 1), case["logits"], LOGIT)
 
 
 @torch.no_grad()

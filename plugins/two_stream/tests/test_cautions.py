@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from medvid_two_stream.preprocess.assessing import _Person, _warn_of_others
-from medvid_two_stream.walk.measures import Clock, explain_no_walk, measure_walk
+from medvid_two_stream.walk.measures import FrameTimes, explain_no_walk, measure_walk
 from medvid_two_stream.walk.steps import find_steps
 
 _SPEC = importlib.util.spec_from_file_location("two_stream_walkers", Path(__file__).with_name("walkers.py"))
@@ -59,7 +59,7 @@ def film_person(random, span_s, walks):
     ids=["beside", "afterwards", "a bystander", "a glimpse", "both stand"],
 )
 def test_another_person_gets_a_caution_only_if_it_may_be_the_patient(patient_walks, span_s, walks, words):
-    clock = Clock(TIMES_S, range(len(TIMES_S)), is_timed=True)
+    clock = FrameTimes(TIMES_S, range(len(TIMES_S)), is_timed=True)
     for seed in range(8):
         random = np.random.default_rng(seed)
         patient = film_person(random, (0, 4), patient_walks)

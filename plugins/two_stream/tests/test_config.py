@@ -14,11 +14,11 @@ from medvid_two_stream.config import (
     CNNLSTMConfig,
     CrossAttentionConfig,
     TwoStreamConfig,
-    channels_of,
-    cross_attention_needs,
+    count_channels,
     from_upstream,
-    single_needs,
-    two_stream_needs,
+    list_cross_attention_inputs,
+    list_single_stream_inputs,
+    list_two_stream_inputs,
 )
 
 
@@ -69,14 +69,14 @@ def test_refusals_of_the_baselines():
     ],
 )
 def test_only_what_is_read_is_asked_for(inputs, streams, channels):
-    assert two_stream_needs(TwoStreamConfig(inputs=inputs)) == streams
-    assert [channels_of(name) for name in inputs] == channels
+    assert list_two_stream_inputs(TwoStreamConfig(inputs=inputs)) == streams
+    assert [count_channels(name) for name in inputs] == channels
 
 
 def test_what_the_baselines_read():
-    assert single_needs(CNNLSTMConfig()) == ("video",)
-    assert cross_attention_needs(CrossAttentionConfig()) == ("video", "person_mask")
-    assert cross_attention_needs(CrossAttentionConfig(input="masked-rgb", context="flow")) == (
+    assert list_single_stream_inputs(CNNLSTMConfig()) == ("video",)
+    assert list_cross_attention_inputs(CrossAttentionConfig()) == ("video", "person_mask")
+    assert list_cross_attention_inputs(CrossAttentionConfig(input="masked-rgb", context="flow")) == (
         "video",
         "person_mask",
         "flow",

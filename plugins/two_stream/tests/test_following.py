@@ -5,7 +5,7 @@ import pytest
 from scipy import ndimage
 
 from medvid_two_stream.preprocess.following import follow_people
-from medvid_two_stream.preprocess.poses import LANDMARKS, VIEW_SIDE, cut_view
+from medvid_two_stream.preprocess.poses import LANDMARK_INDICES, VIEW_SIDE, cut_view
 
 TIMES_S = [frame / 10 for frame in range(30)]
 LEVELS = [0.05, *np.repeat([0.2, 0.35, 0.5, 0.49, 0.73, 0.98, 1, 1], 2)]
@@ -20,7 +20,7 @@ def detect(image, tracker):
         if len(rows) and np.ptp(rows) > 0.3 * len(image) and rows.min() > 0 and rows.max() < len(image) - 1:
             landmarks = np.ones((33, 3))
             landmarks[:, 0] = columns.mean() / len(image)
-            landmarks[list(LANDMARKS), 1] = (rows.min() + np.ptp(rows) * np.array(LEVELS)) / len(image)
+            landmarks[list(LANDMARK_INDICES), 1] = (rows.min() + np.ptp(rows) * np.array(LEVELS)) / len(image)
             found.append((landmarks, mask.astype(np.float32)))
     return sorted(found, key=lambda each: -each[1].sum())[: 4 if tracker is None else 1]
 

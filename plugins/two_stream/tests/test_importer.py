@@ -12,7 +12,7 @@ from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import read_state
 from medvid_two_stream.config import AttentionBranchConfig, CNNLSTMConfig, TwoStreamConfig, from_upstream
-from medvid_two_stream.importer import fitted_stem, import_slow, import_timm, import_torchvision, import_upstream
+from medvid_two_stream.importer import fit_stem_to_input, import_slow, import_timm, import_torchvision, import_upstream
 from medvid_two_stream.network.attention import AttentionBranch
 from medvid_two_stream.network.recurrent import CNNLSTM
 from medvid_two_stream.network.slow import SlowResNet
@@ -44,18 +44,18 @@ def clip(size=32):
 def test_a_stem_for_flow():
     """The mean over RGB, repeated, times 3/2: of a grey change, what the published stem makes of it."""
     weight = torch.randn(4, 3, 1, 7, 7)
-    flow = fitted_stem(weight, "flow")
+    flow = fit_stem_to_input(weight, "flow")
     assert flow.shape == (4, 2, 1, 7, 7)
     torch.testing.assert_close(flow[:, 0], weight.mean(1) * 3 / 2)
     assert torch.equal(flow[:, 0], flow[:, 1])
     torch.testing.assert_close(flow.sum(1), weight.sum(1))
-    torch.testing.assert_close(fitted_stem(weight, "mask").sum(1), weight.sum(1))
+    torch.testing.assert_close(fit_stem_to_input(weight, "mask").sum(1), weight.sum(1))
 
 
 @pytest.mark.parametrize(("name", "place"), [("rgb", 0), ("masked-rgb", 0), ("flow+rgb+mask", 2)])
 def test_a_stem_keeps_rgb_and_joined_cues_start_at_nothing(name, place):
     weight = torch.randn(4, 3, 1, 7, 7)
-    fitted = fitted_stem(weight, name)
+    fitted = fit_stem_to_input(weight, name)
     assert torch.equal(fitted[:, place : place + 3], weight)
     assert not torch.cat([fitted[:, :place], fitted[:, place + 3 :]], 1).any()
 
@@ -70,7 +70,7 @@ def test_kinetics_weights_go_into_every_stream():
     maps = {}
     theirs = SlowResNet(3, Head(64, 400), (1, 1, 1, 1), 2).eval()
     theirs.load_state_dict(state)
-    for name, seen in net.seen(clip()).items():
+    for name, seen in net.build_inputs(clip()).items():
         maps[name] = net.stream(name).maps(seen)
     assert torch.equal(maps["rgb"], theirs.maps(clip()["video"].transpose(1, 2)))
     grey = clip()["video"][:, :, :1].expand(-1, -1, 3, -1, -1).transpose(1, 2)
@@ -121,7 +121,7 @@ def test_torchvision_s_video_networks(trunk):
     assert all(key.startswith(("fc.", "head.")) for key, _ in report.dropped)
     assert set(report.initialised) == {"streams.flow.head.proj.weight", "streams.flow.head.proj.bias"}
     for key, value in stream.body.state_dict().items():
-        assert torch.equal(value, fitted_stem(state[key], "flow") if key == stem else state[key])
+        assert torch.equal(value, fit_stem_to_input(state[key], "flow") if key == stem else state[key])
 
 
 def test_imagenet_weights_go_into_networks_of_frames_alone():

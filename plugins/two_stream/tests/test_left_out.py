@@ -45,7 +45,7 @@ def test_parts_are_drawn_from_what_is_left(tmp_path, monkeypatch):
     assert all("No walking person is found" in reason for reason in record["dataset"]["skipped"].values())
     assert (record["preprocess"]["cases"], record["preprocess"]["left_out"]) == (5, 2)
 
-    monkeypatch.setattr("medvid_two_stream.preprocess.stages.cut_out", lambda *_: pytest.fail("looked at again"))
+    monkeypatch.setattr("medvid_two_stream.preprocess.stages.crop_person", lambda *_: pytest.fail("looked at again"))
     train(data, tmp_path / "cache", tmp_path / "again")
     assert json.loads((tmp_path / "again" / "splits.json").read_text("utf-8")) == parts
     again = json.loads((tmp_path / "again" / "run.json").read_text("utf-8"))

@@ -19,8 +19,8 @@ from medvid_two_stream.config import (
     TwoStreamConfig,
 )
 from medvid_two_stream.network.attention import AttentionBranch, CrossAttention, CrossAttentionFusion
-from medvid_two_stream.network.decision import log_probability
-from medvid_two_stream.network.inputs import as_pictures, look, real_steps, shuffled
+from medvid_two_stream.network.decision import pool_log_probabilities
+from medvid_two_stream.network.inputs import build_input, flatten_to_images, mark_real_steps, shuffle_clip_frames
 from medvid_two_stream.network.recurrent import CNNLSTM
 from medvid_two_stream.network.slow import PlanarConv, SlowResNet
 from medvid_two_stream.network.stream import Head
@@ -174,20 +174,20 @@ def test_trunks_give_torchvision_s_features(trunk):
 def test_flow_is_between_frames():
     """The last frame's flow, which goes nowhere, is left out; a single frame has the flow it has."""
     batch = clips(frames=5)
-    seen = look(batch, "flow")
+    seen = build_input(batch, "flow")
     assert torch.equal(seen, batch["flow"][:, :4].transpose(1, 2))
-    assert torch.equal(look(clips(frames=1), "flow"), torch.zeros(2, 2, 1, 32, 32))
+    assert torch.equal(build_input(clips(frames=1), "flow"), torch.zeros(2, 2, 1, 32, 32))
 
 
 def test_joined_cues():
     """Flow joined to pictures has a field for every frame: the last one is repeated."""
     batch = clips(frames=3)
-    joined = look(batch, "rgb+flow+mask").transpose(1, 2)
+    joined = build_input(batch, "rgb+flow+mask").transpose(1, 2)
     assert torch.equal(joined[:, :, :3], batch["video"])
     assert torch.equal(joined[:, :2, 3:5], batch["flow"][:, :2])
     assert torch.equal(joined[:, 2, 3:5], batch["flow"][:, 1])
     assert torch.equal(joined[:, :, 5:], batch["person_mask"])
-    assert look(clips(frames=1), "rgb+flow").shape == (2, 5, 1, 32, 32)
+    assert build_input(clips(frames=1), "rgb+flow").shape == (2, 5, 1, 32, 32)
 
 
 def test_the_background_is_taken_away():
@@ -214,7 +214,7 @@ def test_shuffled_frames_are_the_same_frames():
         **clips(number=3, frames=6),
         "frame_real": torch.tensor([[True] * 6, [True] * 4 + [False] * 2, [True] * 6]),
     }
-    found = shuffled(batch, torch.Generator().manual_seed(0))
+    found = shuffle_clip_frames(batch, torch.Generator().manual_seed(0))
     assert found["frame_real"].tolist() == batch["frame_real"].tolist()
     moved = False
     for clip, (here, there) in enumerate(zip(found["video"], batch["video"], strict=True)):
@@ -252,7 +252,7 @@ def test_one_question_only():
 def test_pictures_of_frames():
     """In order by default; the original's are planes of several frames or channels, clip by clip all the same."""
     clip = torch.arange(2 * 3 * 4).view(2, 3, 4, 1, 1)
-    right, scrambled = as_pictures(clip)[:, :, 0, 0], as_pictures(clip, scrambled=True)[:, :, 0, 0]
+    right, scrambled = flatten_to_images(clip)[:, :, 0, 0], flatten_to_images(clip, scrambled=True)[:, :, 0, 0]
     assert right[:2].tolist() == [[0, 4, 8], [1, 5, 9]]
     assert scrambled[:2].tolist() == [[0, 1, 2], [3, 4, 5]]
     assert right[4:].sum() == scrambled[4:].sum() == clip[1].sum()
@@ -260,18 +260,18 @@ def test_pictures_of_frames():
 
 def test_2d_streams_see_frames_that_a_flow_begins_at():
     net = images()
-    seen = net.seen(clips(frames=5))
+    seen = net.build_inputs(clips(frames=5))
     assert seen["rgb"].shape[2] == seen["flow"].shape[2] == 4
-    assert images(inputs=("rgb",)).seen(clips(frames=5))["rgb"].shape[2] == 5
+    assert images(inputs=("rgb",)).build_inputs(clips(frames=5))["rgb"].shape[2] == 5
 
 
 def test_sixteen_frames_beside_a_2d_stream_in_the_original_alone():
     batch = clips(number=1, frames=31)
-    assert two_stream(flow_trunk="resnet18").seen(batch)["rgb"].shape[2] == 31
+    assert two_stream(flow_trunk="resnet18").build_inputs(batch)["rgb"].shape[2] == 31
     with torch.device("meta"):
         net = TwoStream(TwoStreamConfig(flow_trunk="resnet50", compat=True), TWO)
-    assert torch.equal(net.seen(batch)["rgb"][:, :, [0, 1, 15]], batch["video"][:, [0, 1, 29]].transpose(1, 2))
-    assert net.seen(batch)["rgb"].shape[2] == 16
+    assert torch.equal(net.build_inputs(batch)["rgb"][:, :, [0, 1, 15]], batch["video"][:, [0, 1, 29]].transpose(1, 2))
+    assert net.build_inputs(batch)["rgb"].shape[2] == 16
 
 
 # fusion ------------------------------------------------------------------------------------------------------------
@@ -298,7 +298,7 @@ def test_sum_in_the_original_decides_by_the_mean_probability_all_the_same():
         net.stream(name).classifier.window = None
         nn.init.normal_(net.stream(name).classifier.proj.weight, std=3)
     outputs = net(clips())
-    logits = [net.streams[name](clip) for name, clip in net.seen(clips()).items()]
+    logits = [net.streams[name](clip) for name, clip in net.build_inputs(clips()).items()]
     mean = (logits[0].softmax(1) + logits[1].softmax(1)) / 2
     torch.testing.assert_close(outputs["gait"].softmax(1), mean)
     assert (outputs["gait/fused"].softmax(1) - mean).abs().max() > 1e-4
@@ -320,13 +320,13 @@ def test_learnt_weights_begin_equal_and_can_choose():
     torch.testing.assert_close(net(clips())["gait/fused"], two_stream(fusion="sum")(clips())["gait/fused"])
     with torch.no_grad():
         net.weights.copy_(torch.tensor([100.0, -100.0]))
-    torch.testing.assert_close(net(clips())["gait/fused"], net.streams["rgb"](look(clips(), "rgb")))
+    torch.testing.assert_close(net(clips())["gait/fused"], net.streams["rgb"](build_input(clips(), "rgb")))
 
 
 def test_concat_reads_the_features_of_all_streams():
     net = two_stream(fusion="concat")
     batch = clips()
-    features = [net.stream(name)(clip) for name, clip in net.seen(batch).items()]
+    features = [net.stream(name)(clip) for name, clip in net.build_inputs(batch).items()]
     assert [each.shape for each in features] == [(2, 64), (2, 64)]
     torch.testing.assert_close(net(batch)["gait"], net.joint[1](torch.cat(features, 1)))
     assert not any("proj" in name for name, _ in net.named_parameters())
@@ -335,12 +335,12 @@ def test_concat_reads_the_features_of_all_streams():
 def test_frames_that_are_padding_do_not_count():
     """For networks of frames; flow counts where both its frames are real."""
     real = torch.tensor([[True, True, True, False, False]])
-    assert real_steps(real, 5).tolist() == [[True, True, True, False, False]]
-    assert real_steps(real, 4).tolist() == [[True, True, False, False]]
-    assert real_steps(~real & real, 4).all()
+    assert mark_real_steps(real, 5).tolist() == [[True, True, True, False, False]]
+    assert mark_real_steps(real, 4).tolist() == [[True, True, False, False]]
+    assert mark_real_steps(~real & real, 4).all()
     logits = torch.randn(1, 4, 3)
     expected = logits[:, :2].softmax(2).mean(1)
-    torch.testing.assert_close(log_probability(logits, real).exp(), expected)
+    torch.testing.assert_close(pool_log_probabilities(logits, real).exp(), expected)
     net, batch = images(), clips(number=1)
     batch["frame_real"] = real
     changed = {**batch, "video": batch["video"].clone(), "flow": batch["flow"].clone()}
@@ -441,7 +441,7 @@ def test_where_the_branch_looks_counts_more():
     with torch.no_grad():
         net.bn_att3.bias.fill_(-100)
     outputs = net(clips())
-    plain = net.stream(look(clips(), "rgb"))
+    plain = net.stream(build_input(clips(), "rgb"))
     torch.testing.assert_close(outputs["gait/main"], plain)
     torch.testing.assert_close(outputs["gait"].exp(), plain.softmax(1))
 

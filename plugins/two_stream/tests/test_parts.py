@@ -62,9 +62,9 @@ def test_the_parts_are_listed_without_torch():
 @pytest.mark.parametrize("weights", [DETECTOR, RAFT], ids=lambda each: each.name)
 def test_the_files_are_those_that_torchvision_names(weights):
     published = Published("flow", weights.name, ())
-    assert (weights.url, weights.file) == (published.entry.url, published.file)
+    assert (weights.url, weights.file) == (published.weights_entry.url, published.file)
     assert weights.sha256 == torch.hub.HASH_REGEX.search(published.file)[1]
-    assert weights.megabytes == round(published.entry.meta["_file_size"] * 2**20 / 1e6)
+    assert weights.megabytes == round(published.weights_entry.meta["_file_size"] * 2**20 / 1e6)
 
 
 @pytest.mark.parametrize("weights", [DETECTOR, KINETICS], ids=lambda each: each.name)
@@ -93,7 +93,7 @@ def test_the_preprocessor_loads_what_was_downloaded(serve, weights, options):
     state = torchvision.models.get_model(weights.name, weights=None, **options).state_dict()
     state = {key: value for key, value in state.items() if not key.endswith("num_batches_tracked")}
     TrainingRequest(yes=True).fetch(serve(weights, state))
-    loaded = Published("flow", weights.name, ()).network(torch.device("cpu")).state_dict()
+    loaded = Published("flow", weights.name, ()).load_network(torch.device("cpu")).state_dict()
     assert all(torch.equal(loaded[key], value) for key, value in state.items())
 
 

@@ -16,8 +16,8 @@ from medvid_core.errors import ConfigError
 from medvid_standard.phantoms.gait import SHOWN
 from medvid_standard.prepare.cache import Cache
 from medvid_standard.prepare.stages import all_ready, prepare_case, wanted
-from medvid_two_stream.config import JOINTS, PAIRS, TwoStreamConfig, two_stream_needs
-from medvid_two_stream.network.inputs import joint_maps
+from medvid_two_stream.config import JOINTS, PAIRED_JOINTS, TwoStreamConfig, list_two_stream_inputs
+from medvid_two_stream.network.inputs import render_joint_heatmaps
 from medvid_two_stream.preprocess.config import GaitConfig
 from medvid_two_stream.preprocess.pose import Landmarker
 from medvid_two_stream.preprocess.stages import stages
@@ -96,7 +96,7 @@ def test_what_is_missing_is_named(checkpoints, monkeypatch):
 def test_joints_become_round_spots():
     joints = torch.full((1, 1, len(JOINTS), 2), torch.nan)
     joints[0, 0, JOINTS.index("left knee")] = torch.tensor([0.25, 0.75])
-    maps = joint_maps(joints, 40, 80)
+    maps = render_joint_heatmaps(joints, 40, 80)
     assert maps.shape == (1, 1, 9, 40, 80)
     assert maps.isfinite().all()
     assert [int(channel) for channel in maps.amax((0, 1, 3, 4)).nonzero()] == [5]
@@ -111,12 +111,12 @@ def test_left_and_right_share_a_map():
     joints = torch.rand(2, 3, len(JOINTS), 2)
     exchanged = joints.clone()
     exchanged[:, :, 1::2], exchanged[:, :, 2::2] = joints[:, :, 2::2], joints[:, :, 1::2]
-    torch.testing.assert_close(joint_maps(joints, 16, 16), joint_maps(exchanged, 16, 16))
+    torch.testing.assert_close(render_joint_heatmaps(joints, 16, 16), render_joint_heatmaps(exchanged, 16, 16))
 
 
 def test_the_phantom_gives_the_joints_that_networks_expect():
-    assert SHOWN == PAIRS
+    assert SHOWN == PAIRED_JOINTS
 
 
 def test_the_skeleton_needs_joints_alone():
-    assert two_stream_needs(TwoStreamConfig(inputs=("skeleton",))) == ("video", "joints")
+    assert list_two_stream_inputs(TwoStreamConfig(inputs=("skeleton",))) == ("video", "joints")

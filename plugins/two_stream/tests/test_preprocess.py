@@ -24,13 +24,19 @@ from medvid_core.errors import CheckpointError, ConfigError, DataError, quoted
 from medvid_standard.phantoms.gait import truth
 from medvid_standard.prepare.cache import Cache
 from medvid_standard.prepare.stages import all_ready, prepare_case, wanted
-from medvid_two_stream.preprocess.boxes import crop, overlaps, smooth_squares
+from medvid_two_stream.preprocess.boxes import compute_iou, crop, smooth_squares
 from medvid_two_stream.preprocess.config import GaitConfig
-from medvid_two_stream.preprocess.flow import raft_flow
-from medvid_two_stream.preprocess.mask import belonging, boxes_within, the_one
-from medvid_two_stream.preprocess.person import even_frames, whole
+from medvid_two_stream.preprocess.flow import compute_raft_flow
+from medvid_two_stream.preprocess.mask import map_boxes_to_crops, select_matching_mask, select_person_components
+from medvid_two_stream.preprocess.person import sample_even_frames, trim_truncated_frames
 from medvid_two_stream.preprocess.stages import stages
-from medvid_two_stream.preprocess.tracks import Track, choose, fill, link, on_the_spot
+from medvid_two_stream.preprocess.tracks import (
+    BoxTrack,
+    choose_patient_track,
+    interpolate_track,
+    link_detections,
+    stabilise_stationary_track,
+)
 from medvid_two_stream.preprocess.walker import choose_framing
 from medvid_two_stream.preprocess.weights import Published
 
@@ -68,7 +74,7 @@ def test_the_phantom_is_found_followed_and_told_from_the_wall(tmp_path):
         prepared = prepare(case, tmp_path, size=128)
         said, true = details(prepared), truth(case.streams["video"].options)
         boxes = np.array(said["boxes"])
-        shared = [overlaps(boxes[[k]], true.box[[f]].astype(float))[0, 0] for k, f in enumerate(said["frames"])]
+        shared = [compute_iou(boxes[[k]], true.box[[f]].astype(float))[0, 0] for k, f in enumerate(said["frames"])]
         assert np.mean(shared) > 0.85, case.case_id
         assert len(said["frames"]) >= 25
         masks = read_stream(prepared.case.streams["person_mask"], range(prepared.case.frames))[:, 0] > 127
@@ -92,7 +98,7 @@ def test_the_patient_is_followed_not_the_assistant(tmp_path):
     for case in walks:
         said = details(prepare(case, tmp_path, streams=("video",)))
         boxes, true = np.array(said["boxes"]), truth(case.streams["video"].options).box[said["frames"]]
-        shared = np.array([overlaps(a[None], b[None].astype(float))[0, 0] for a, b in zip(boxes, true, strict=True)])
+        shared = np.array([compute_iou(a[None], b[None].astype(float))[0, 0] for a, b in zip(boxes, true, strict=True)])
         assert np.median(shared) > 0.7, case.case_id
         assert (shared < 0.3).mean() < 0.1, "nobody takes over on the way"
         assert len(shared) >= 20
@@ -179,7 +185,7 @@ def test_a_varying_frame_rate_gives_even_steps(tmp_path):
     ],
 )
 def test_even_frames(times, stride, frames, step, remark):
-    found, step_s, remarks = even_frames(times, stride)
+    found, step_s, remarks = sample_even_frames(times, stride)
     assert found == frames
     assert step_s == pytest.approx(step, abs=1e-3)
     assert bool(remarks) == bool(remark)
@@ -255,17 +261,17 @@ def test_masks_are_of_the_person_followed():
         "scores": torch.tensor([0.99, 0.6, 0.9]),
         "masks": masks,
     }
-    assert torch.equal(the_one(answer, 1, box), masks[1, 0]), "not the surest, not the largest"
+    assert torch.equal(select_matching_mask(answer, 1, box), masks[1, 0]), "not the surest, not the largest"
     alone = {key: value[[0]] for key, value in answer.items()}
-    assert not the_one(alone, 1, box).any(), "better none than somebody else's"
-    assert the_one({key: value[:0] for key, value in answer.items()}, 1, box).shape == (64, 64)
+    assert not select_matching_mask(alone, 1, box).any(), "better none than somebody else's"
+    assert select_matching_mask({key: value[:0] for key, value in answer.items()}, 1, box).shape == (64, 64)
     blob = np.zeros((64, 64), np.uint8)
     blob[8:60, 10:30] = blob[4:60, 38:60] = blob[40, 30:38] = 1  # two who touch
-    found = belonging(blob, box)
+    found = select_person_components(blob, box)
     assert found[8:60, 10:30].all()
     assert not found[:, 35:].any()
     followed = {"boxes": [[110, 58, 130, 98]], "squares": [[100, 50, 150, 100]]}
-    assert boxes_within(followed, 100).tolist() == [[20, 16, 60, 96]]
+    assert map_boxes_to_crops(followed, 100).tolist() == [[20, 16, 60, 96]]
 
 
 def test_a_network_of_classes_marks_only_the_person_followed(no_cache, tmp_path, monkeypatch):
@@ -279,7 +285,7 @@ def test_a_network_of_classes_marks_only_the_person_followed(no_cache, tmp_path,
 
     name = "lraspp_mobilenet_v3_large"
     (no_cache / Published("mask", name, ()).file).write_bytes(b"weights")
-    monkeypatch.setattr(Published, "network", lambda published, device: Everywhere())
+    monkeypatch.setattr(Published, "load_network", lambda published, device: Everywhere())
     prepared = prepare(case_of(write(tmp_path / "walk.mp4", scene())), tmp_path / "cache", mask=name)
     masks = read_stream(prepared.case.streams["person_mask"], range(prepared.case.frames))[:, 0] > 127
     assert 0.15 < masks.mean() < 0.5
@@ -332,7 +338,7 @@ def test_raft_gives_the_originals_flow():
     hashed = load_module(Path(__file__).with_name("hashed.py"))
     network = hashed.fill(torchvision.models.optical_flow.raft_large(weights=None), gain=0.5).eval()
     videos = tensors["video_u8"].float() / 255  # [B,C,T,H,W]
-    found = torch.stack([raft_flow(network, clip.transpose(0, 1)).transpose(0, 1) for clip in videos])
+    found = torch.stack([compute_raft_flow(network, clip.transpose(0, 1)).transpose(0, 1) for clip in videos])
     torch.testing.assert_close(found, tensors["flow"], atol=1e-3, rtol=0)
 
 
@@ -356,7 +362,7 @@ class Shift(torch.nn.Module):
 def test_raft_is_asked_at_a_size_it_takes(size, fitting):
     """Below 128, or no multiple of 8: computed larger, the vectors scaled back."""
     network = Shift()
-    flow = raft_flow(network, torch.rand(4, 3, *size))
+    flow = compute_raft_flow(network, torch.rand(4, 3, *size))
     assert network.asked[0][:2] == ((3, 3, *fitting), 12)
     assert -1 <= network.asked[0][2] < -0.8
     assert 0.8 < network.asked[0][3] <= 1
@@ -402,7 +408,7 @@ def test_weights_are_found_and_belong_to_the_key(no_cache):
     torch.save(network.state_dict(), no_cache / published.file)
     here = published.settings()
     assert published.find() == no_cache / published.file
-    loaded = published.network(CPU)
+    loaded = published.load_network(CPU)
     assert not loaded.training
     for key, value in network.state_dict().items():
         assert torch.equal(loaded.state_dict()[key], value), key
@@ -413,7 +419,7 @@ def test_weights_are_found_and_belong_to_the_key(no_cache):
 def test_weights_of_another_network_are_refused(no_cache):
     torch.save({"a": torch.zeros(1)}, no_cache / "raft_small_C_T_V2-01064c6d.pth")
     with pytest.raises(CheckpointError, match="do not fit raft_small"):
-        Published("flow", "raft_small", ("dis",)).network(CPU)
+        Published("flow", "raft_small", ("dis",)).load_network(CPU)
 
 
 @pytest.mark.slow
@@ -427,7 +433,7 @@ def test_every_detector_loads_a_file_of_its_layout(no_cache):
         published = Published(key, name, ("background",))
         state = torchvision.models.get_model(name, weights=None, **more).state_dict()
         torch.save(state, no_cache / published.file)
-        found = published.network(CPU)
+        found = published.load_network(CPU)
         assert found.state_dict().keys() == state.keys()
         assert published.class_number("person") > 0
 
@@ -440,7 +446,7 @@ def test_the_first_detectors_add_nothing_to_a_variance_and_never_ask_for_that(mo
     monkeypatch.setattr("medvid_two_stream.preprocess.weights.read_state", lambda _: {})
     monkeypatch.setattr(torch.nn.Module, "load_state_dict", lambda *_: None)
     with torch.device("meta"):
-        network = Published("person", name, ()).network(torch.device("meta"))
+        network = Published("person", name, ()).load_network(torch.device("meta"))
     (eps,) = {layer.eps for layer in network.modules() if isinstance(layer, torch.nn.BatchNorm2d)}
     assert eps > 0
     pictures = torch.randn(2, 33, 4, 4)
@@ -485,7 +491,7 @@ def walk(x: float, height=100.0, frames=20, speed=10.0) -> list[np.ndarray]:
 
 def test_two_people_who_cross_are_kept_apart():
     there, back = walk(0), walk(250, height=130, speed=-10)
-    tracks = link([np.array([a, b]) for a, b in zip(there, back, strict=True)], 5)
+    tracks = link_detections([np.array([a, b]) for a, b in zip(there, back, strict=True)], 5)
     assert sorted(len(track.frames) for track in tracks) == [20, 20]
     assert all(np.ptp(track.heights) == 0 for track in tracks)
 
@@ -497,11 +503,11 @@ def test_who_is_seen_with_another_goes_on_alone():
     for k in range(12, 26):
         both = np.concatenate([np.minimum(patient[k][:2], doctor[k][:2]), np.maximum(patient[k][2:], doctor[k][2:])])
         found[k] = both[None]
-    tracks = link(found, 5)
+    tracks = link_detections(found, 5)
     assert len(tracks) == 2
     for track, boxes in zip(tracks, (patient, doctor), strict=True):
-        assert track.shared == list(range(12, 26))
-        frames, filled = fill(track, 5)
+        assert track.merged_frames == list(range(12, 26))
+        frames, filled = interpolate_track(track, 5)
         assert frames == list(range(40)), "seen all the time"
         np.testing.assert_allclose(filled, boxes)
 
@@ -511,63 +517,63 @@ def test_two_who_come_in_as_one_are_told_apart_from_then_on():
     found = [np.array([a, b]) for a, b in zip(patient, doctor, strict=True)]
     for k in range(6):
         found[k] = np.array([[*patient[k][:2], *doctor[k][2:]]])
-    assert sorted(track.frames[0] for track in link(found, 5)) == [0, 6, 6]
+    assert sorted(track.frames[0] for track in link_detections(found, 5)) == [0, 6, 6]
 
 
 def test_two_boxes_of_one_person_are_one_track():
     whole_body = walk(0)
     without_feet = [box - [0, 0, 0, 10] for box in whole_body]
     found = [np.array([a, b][: 1 + k % 2]) for k, (a, b) in enumerate(zip(whole_body, without_feet, strict=True))]
-    assert [len(track.frames) for track in link(found, 5)] == [20]
+    assert [len(track.frames) for track in link_detections(found, 5)] == [20]
 
 
 def test_of_those_who_walk_along_the_nearest():
     """Feet lower in the picture, though the other is shorter; with feet as low, the shorter; parts of nobody."""
 
     def lower(boxes, by):
-        return Track(list(range(20)), [box + np.array([0, by, 0, by]) for box in boxes])
+        return BoxTrack(list(range(20)), [box + np.array([0, by, 0, by]) for box in boxes])
 
     near, far = lower(walk(0, height=110), 20), lower(walk(60, height=100), 0)
-    assert choose([near, far], "walker", 20, 640) is near
-    assert choose([near, far], "shorter", 20, 640) is far
+    assert choose_patient_track([near, far], "walker", 20, 640) is near
+    assert choose_patient_track([near, far], "shorter", 20, 640) is far
     taller = lower(walk(60, height=128), 0)
-    assert choose([taller, near], "walker", 20, 640) is near, "178 and 180 are the same floor"
-    legs = Track(list(range(20)), [box + np.array([0, 60, 0, 25]) for box in walk(0)])
-    assert choose([near, legs], "walker", 20, 640) is near
+    assert choose_patient_track([taller, near], "walker", 20, 640) is near, "178 and 180 are the same floor"
+    legs = BoxTrack(list(range(20)), [box + np.array([0, 60, 0, 25]) for box in walk(0)])
+    assert choose_patient_track([near, legs], "walker", 20, 640) is near
 
 
 def test_a_gap_is_bridged_and_a_long_one_cuts():
     boxes = walk(0, frames=40)
     seen = [np.array([box]) if k not in (5, 6, *range(14, 25)) else np.zeros((0, 4)) for k, box in enumerate(boxes)]
-    tracks = link(seen, 20)
+    tracks = link_detections(seen, 20)
     assert len(tracks) == 1, "one who was gone for so long is still known"
-    frames, filled = fill(tracks[0], 4)
+    frames, filled = interpolate_track(tracks[0], 4)
     assert frames == list(range(25, 40)), "the longest stretch"
-    frames, filled = fill(tracks[0], 12)
+    frames, filled = interpolate_track(tracks[0], 12)
     assert frames == list(range(40))
     np.testing.assert_allclose(filled, boxes)
 
 
 def test_the_walker_and_the_shorter():
-    patient, doctor = Track(list(range(20)), walk(0)), Track(list(range(20)), walk(60, height=130))
-    passer_by = Track(list(range(3)), walk(0, frames=3))
-    standing = Track(list(range(20)), walk(300, speed=0.0, height=80))
+    patient, doctor = BoxTrack(list(range(20)), walk(0)), BoxTrack(list(range(20)), walk(60, height=130))
+    passer_by = BoxTrack(list(range(3)), walk(0, frames=3))
+    standing = BoxTrack(list(range(20)), walk(300, speed=0.0, height=80))
     every = [passer_by, standing, doctor, patient]
-    assert choose(every, "walker", 20, 640) is doctor
-    assert choose(every, "shorter", 20, 640) is patient
+    assert choose_patient_track(every, "walker", 20, 640) is doctor
+    assert choose_patient_track(every, "shorter", 20, 640) is patient
     with pytest.raises(DataError, match="nobody can be followed through 4 of the 20 frames"):
-        choose([passer_by], "walker", 20, 640)
+        choose_patient_track([passer_by], "walker", 20, 640)
 
 
 def test_who_stays_on_the_spot_gets_one_box():
     leg = [np.array([100.0 + 30 * (k % 2), 150, 130 + 30 * (k % 2), 260]) for k in range(20)]
     head = np.array([90.0, 40, 170, 150])
     found = [np.array([box, head]) for box in leg]
-    still = on_the_spot(Track(list(range(20)), leg), found)
+    still = stabilise_stationary_track(BoxTrack(list(range(20)), leg), found)
     assert len({tuple(box) for box in still.boxes}) == 1
     assert still.boxes[0] == pytest.approx([90, 40, 170, 260])
-    walker = Track(list(range(20)), walk(0))
-    assert on_the_spot(walker, [np.array([box]) for box in walker.boxes]) is walker
+    walker = BoxTrack(list(range(20)), walk(0))
+    assert stabilise_stationary_track(walker, [np.array([box]) for box in walker.boxes]) is walker
 
 
 def test_squares_do_not_tremble_nor_lag():
@@ -595,10 +601,10 @@ def test_a_crop_follows_fractions_of_a_pixel():
 
 def test_ends_that_the_picture_cuts_off_are_left_out():
     boxes = np.array([[0, 10, 20, 90], [0, 10, 30, 90], *walk(5, frames=6), [160, 10, 200, 90]], float)
-    frames, kept = whole(list(range(9)), boxes, 200)
+    frames, kept = trim_truncated_frames(list(range(9)), boxes, 200)
     assert frames == [2, 3, 4, 5, 6, 7]
     assert len(kept) == 6
-    assert whole([0, 1], boxes[:2], 200)[0] == [0, 1], "where nothing would be left, all stays"
+    assert trim_truncated_frames([0, 1], boxes[:2], 200)[0] == [0, 1], "where nothing would be left, all stays"
 
 
 def test_settings_are_part_of_what_is_kept(tmp_path):
@@ -617,7 +623,7 @@ def test_another_mask_leaves_flow_as_it_is(no_cache, tmp_path, monkeypatch):
     path = write(tmp_path / "walk.mp4", scene())
     first = prepare(case_of(path), tmp_path / "cache")
     monkeypatch.setattr(
-        "medvid_two_stream.preprocess.stages._libraries", lambda published, *others: {"x": published.key}
+        "medvid_two_stream.preprocess.stages._get_library_versions", lambda published, *others: {"x": published.key}
     )
     assert prepare(case_of(path), tmp_path / "cache").computed == 3
     monkeypatch.undo()
@@ -695,6 +701,6 @@ def test_a_glimpse_is_no_walk(tmp_path, needs_walk):
 
 
 def test_somebody_who_comes_nearer_is_preferred_to_a_passer_by():
-    patient = Track(list(range(60)), [np.array([100, 40 - n / 3, 130, 90 + n / 2]) for n in range(60)])
-    passer_by = Track(list(range(30)), [np.array([6.0 * n, 30, 6 * n + 15, 70]) for n in range(30)])
-    assert choose([passer_by, patient], "walker", 60, 224) is patient
+    patient = BoxTrack(list(range(60)), [np.array([100, 40 - n / 3, 130, 90 + n / 2]) for n in range(60)])
+    passer_by = BoxTrack(list(range(30)), [np.array([6.0 * n, 30, 6 * n + 15, 70]) for n in range(30)])
+    assert choose_patient_track([passer_by, patient], "walker", 60, 224) is patient

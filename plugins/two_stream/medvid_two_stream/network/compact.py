@@ -5,10 +5,10 @@ from torch import Tensor, nn
 
 from medvid_standard.layers import MotionCues
 from medvid_two_stream.network.slow import PlanarConv
-from medvid_two_stream.network.stream import Head, Published, Stream
+from medvid_two_stream.network.stream import CheckpointLayout, Head, Stream
 
-WIDTH = 64
-"""The channels of its last layers."""
+COMPACT_WIDTH = 64
+"""The number of channels in the last layers of `CompactNet`."""
 
 
 class CompactNet(Stream):
@@ -16,27 +16,29 @@ class CompactNet(Stream):
 
     Args:
         channels: of the input.
-        head: the classifier, for `WIDTH` features.
-        of_pictures: whether the input is a video, of which the network then reads the `MotionCues`.
+        head: the classifier, for `COMPACT_WIDTH` features.
+        is_rgb: whether the input is an RGB video, to which the network then adds `MotionCues` as channels.
     """
 
-    published = Published("body.0.weight", "head.proj")
+    published = CheckpointLayout("body.0.weight", "head.proj")
 
-    def __init__(self, channels: int, head: Head, of_pictures: bool) -> None:
+    def __init__(self, channels: int, head: Head, is_rgb: bool) -> None:
         super().__init__()
-        self.cues = MotionCues() if of_pictures else None
+        self.cues = MotionCues() if is_rgb else None
+        if is_rgb:
+            channels += MotionCues.ADDED_CHANNELS
         self.body = nn.Sequential(
-            *_over_space(channels + of_pictures * MotionCues.ADDED_CHANNELS, WIDTH // 4, stride=2),
-            *_over_space(WIDTH // 4, WIDTH // 2, stride=2),
-            *_over_space(WIDTH // 2, WIDTH, stride=2),
-            *_over_time(WIDTH),
-            *_over_space(WIDTH, WIDTH, stride=1),
-            *_over_time(WIDTH),
+            *_build_spatial_conv(channels, COMPACT_WIDTH // 4, stride=2),
+            *_build_spatial_conv(COMPACT_WIDTH // 4, COMPACT_WIDTH // 2, stride=2),
+            *_build_spatial_conv(COMPACT_WIDTH // 2, COMPACT_WIDTH, stride=2),
+            *_build_temporal_conv(COMPACT_WIDTH),
+            *_build_spatial_conv(COMPACT_WIDTH, COMPACT_WIDTH, stride=1),
+            *_build_temporal_conv(COMPACT_WIDTH),
         )
         self.head = head
         self.to(memory_format=torch.channels_last_3d)
 
-    def look(self, x: Tensor) -> Tensor:
+    def run_trunk(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> [B,D,T,H/8,W/8]."""
         if self.cues is not None:
             x = self.cues(x.transpose(1, 2))[0].transpose(1, 2)
@@ -44,11 +46,11 @@ class CompactNet(Stream):
         return maps
 
 
-def _over_space(source: int, target: int, stride: int) -> list[nn.Module]:
-    convolution = PlanarConv(source, target, (1, 3, 3), (1, stride, stride), (0, 1, 1), bias=False)
-    return [convolution, nn.BatchNorm3d(target), nn.ReLU(inplace=True)]
+def _build_spatial_conv(in_channels: int, out_channels: int, stride: int) -> list[nn.Module]:
+    convolution = PlanarConv(in_channels, out_channels, (1, 3, 3), (1, stride, stride), (0, 1, 1), bias=False)
+    return [convolution, nn.BatchNorm3d(out_channels), nn.ReLU(inplace=True)]
 
 
-def _over_time(width: int) -> list[nn.Module]:
+def _build_temporal_conv(width: int) -> list[nn.Module]:
     convolution = PlanarConv(width, width, (3, 1, 1), padding=(1, 0, 0), bias=False)
     return [convolution, nn.BatchNorm3d(width), nn.ReLU(inplace=True)]

@@ -8,13 +8,13 @@ from torch import Tensor
 
 from medvid_core import send
 from medvid_core.errors import DataError
-from medvid_two_stream.config import PAIRS, cues_of
+from medvid_two_stream.config import PAIRED_JOINTS, split_cues
 
-JOINT = 0.015
-"""Standard deviation of the spot that marks a joint, as a fraction of the clip's height."""
+JOINT_SIGMA = 0.015
+"""The standard deviation of a joint's Gaussian heatmap, as a fraction of the clip's height."""
 
 
-def look(batch: Mapping[str, Any], name: str) -> Tensor:
+def build_input(batch: Mapping[str, Any], name: str) -> Tensor:
     """Return an input [B,C,T,H,W] from a batch.
 
     Flow alone has one field fewer than there are frames, each from one frame to the next; a single frame keeps its only
@@ -28,25 +28,25 @@ def look(batch: Mapping[str, Any], name: str) -> Tensor:
         DataError: the batch lacks a stream.
     """
     if name == "flow":
-        return _moved(batch).transpose(1, 2)
-    return torch.cat([_cue(batch, cue) for cue in cues_of(name)], 2).transpose(1, 2)
+        return _get_flow(batch).transpose(1, 2)
+    return torch.cat([_build_cue(batch, cue) for cue in split_cues(name)], 2).transpose(1, 2)
 
 
-def _cue(batch: Mapping[str, Any], cue: str) -> Tensor:
+def _build_cue(batch: Mapping[str, Any], cue: str) -> Tensor:
     """Return one cue, [B,T,C,H,W], for every frame."""
     if cue == "masked-rgb":
-        return _stream(batch, "video") * _stream(batch, "person_mask")
+        return _get_stream(batch, "video") * _get_stream(batch, "person_mask")
     if cue == "flow":
-        moved = _moved(batch)
-        return torch.cat([moved, moved[:, -1:]], 1) if _stream(batch, "flow").shape[1] > 1 else moved
+        flow = _get_flow(batch)
+        return torch.cat([flow, flow[:, -1:]], 1) if _get_stream(batch, "flow").shape[1] > 1 else flow
     if cue == "skeleton":
-        height, width = _stream(batch, "video").shape[-2:]
-        return joint_maps(_stream(batch, "joints"), height, width)
-    return _stream(batch, "video" if cue == "rgb" else "person_mask")
+        height, width = _get_stream(batch, "video").shape[-2:]
+        return render_joint_heatmaps(_get_stream(batch, "joints"), height, width)
+    return _get_stream(batch, "video" if cue == "rgb" else "person_mask")
 
 
-def joint_maps(joints: Tensor, height: int, width: int) -> Tensor:
-    """Return Gaussian spots at the joints of each frame, [B,T,9,H,W], as PoseConv3D sees them (Duan et al., CVPR 2022).
+def render_joint_heatmaps(joints: Tensor, height: int, width: int) -> Tensor:
+    """Render Gaussian heatmaps of each frame's joints, [B,T,9,H,W], as in PoseConv3D (Duan et al., CVPR 2022).
 
     Left and right share a map: from the side they are easily confused, and mirrored clips exchange them.
 
@@ -55,23 +55,24 @@ def joint_maps(joints: Tensor, height: int, width: int) -> Tensor:
         height: H.
         width: W.
     """
-    spots = []
+    profiles = []  # a 2D Gaussian is the product of one along x and one along y
     for axis, side in enumerate((width, height)):
-        places = (torch.arange(side, device=joints.device) + 0.5) / height  # in heights, so that spots are round
-        distance = places - joints[..., axis, None] * (side / height)
-        spots.append(torch.exp(-0.5 * (distance / JOINT) ** 2).nan_to_num(0))
-    maps = spots[1][..., None] * spots[0][..., None, :]
-    pairs = torch.unflatten(maps[:, :, 1:], 2, (len(PAIRS), 2)).amax(3)
+        positions = (torch.arange(side, device=joints.device) + 0.5) / height  # in heights, so that spots are round
+        distance = positions - joints[..., axis, None] * (side / height)
+        profiles.append(torch.exp(-0.5 * (distance / JOINT_SIGMA) ** 2).nan_to_num(0))
+    x_profile, y_profile = profiles
+    maps = y_profile[..., None] * x_profile[..., None, :]
+    pairs = torch.unflatten(maps[:, :, 1:], 2, (len(PAIRED_JOINTS), 2)).amax(3)
     return torch.cat([maps[:, :, :1], pairs], 2)
 
 
-def _moved(batch: Mapping[str, Any]) -> Tensor:
+def _get_flow(batch: Mapping[str, Any]) -> Tensor:
     """Return the flow between frames, without the last frame, which has no next one."""
-    flow = _stream(batch, "flow")
+    flow = _get_stream(batch, "flow")
     return flow[:, :-1] if flow.shape[1] > 1 else flow
 
 
-def _stream(batch: Mapping[str, Any], name: str) -> Tensor:
+def _get_stream(batch: Mapping[str, Any], name: str) -> Tensor:
     if name not in batch:
         raise DataError(
             f"The network reads the stream {name!r}, and the batch holds none. "
@@ -81,56 +82,56 @@ def _stream(batch: Mapping[str, Any], name: str) -> Tensor:
     return stream
 
 
-def real_steps(frame_real: Tensor, steps: int) -> Tensor:
-    """Return which steps of a sequence count, bool [B,steps], given which frames are real, bool [B,T].
+def mark_real_steps(frame_real: Tensor, num_steps: int) -> Tensor:
+    """Return a mask [B,num_steps] of the time steps that are not padding, given that of the frames [B,T].
 
     If there is one step fewer than frames, a step is a pair of neighbours, real if both are. If no step is real, all
     count, so that a clip of padding alone still has an output.
     """
-    real = frame_real if steps == frame_real.shape[1] else frame_real[:, 1:] & frame_real[:, :-1]
-    return real | ~real.any(1, keepdim=True)
+    is_real = frame_real if num_steps == frame_real.shape[1] else frame_real[:, 1:] & frame_real[:, :-1]
+    return is_real | ~is_real.any(1, keepdim=True)
 
 
-def shuffled(batch: Mapping[str, Any], generator: torch.Generator | None) -> dict[str, Any]:
+def shuffle_clip_frames(batch: Mapping[str, Any], generator: torch.Generator | None) -> dict[str, Any]:
     """Return the batch with the frames of every clip, and its flow fields, in random order; padding comes last.
 
     Args:
         batch: with ``frame_real``.
-        generator: source of random numbers; None: PyTorch's own.
+        generator: source of random numbers; None: PyTorch's global generator.
     """
-    real: Tensor = batch["frame_real"]
-    changed = dict(batch)
-    order = _order(real, generator)
+    is_real: Tensor = batch["frame_real"]
+    shuffled_batch = dict(batch)
+    order = _sample_order(is_real, generator)
     for name in ("video", "person_mask", "joints"):
         if name in batch:
-            changed[name] = _taken(batch[name], order)
-    if "flow" in batch and real.shape[1] > 1:
-        steps = _order(real_steps(real, real.shape[1] - 1), generator)
-        changed["flow"] = torch.cat([_taken(batch["flow"][:, :-1], steps), batch["flow"][:, -1:]], 1)
-    return {**changed, "frame_real": real.gather(1, order)}
+            shuffled_batch[name] = _reorder(batch[name], order)
+    if "flow" in batch and is_real.shape[1] > 1:
+        flow_order = _sample_order(mark_real_steps(is_real, is_real.shape[1] - 1), generator)
+        shuffled_batch["flow"] = torch.cat([_reorder(batch["flow"][:, :-1], flow_order), batch["flow"][:, -1:]], 1)
+    return {**shuffled_batch, "frame_real": is_real.gather(1, order)}
 
 
-def _order(real: Tensor, generator: torch.Generator | None) -> Tensor:
-    """A random order of steps [B,T], with padding at the end."""
-    drawn = send(torch.rand(real.shape, generator=generator), real.device)
-    return torch.where(real, drawn, 2.0).argsort(dim=1, stable=True)
+def _sample_order(is_real: Tensor, generator: torch.Generator | None) -> Tensor:
+    """Return a random permutation of each clip's steps [B,T], with padding at the end."""
+    sort_keys = send(torch.rand(is_real.shape, generator=generator), is_real.device)
+    return torch.where(is_real, sort_keys, 2.0).argsort(dim=1, stable=True)
 
 
-def _taken(stream: Tensor, order: Tensor) -> Tensor:
-    return torch.stack([clip[places] for clip, places in zip(stream, order, strict=True)])
+def _reorder(stream: Tensor, order: Tensor) -> Tensor:
+    return torch.stack([clip[indices] for clip, indices in zip(stream, order, strict=True)])
 
 
-def uniform_temporal_subsample(frames: int, count: int) -> list[int]:
-    """Return the indices of ``count`` frames spread over ``frames``: trunc(linspace(0, frames - 1, count)).
+def uniform_temporal_subsample(num_frames: int, count: int) -> list[int]:
+    """Return the indices of ``count`` evenly spread frames: trunc(linspace(0, num_frames - 1, count)).
 
     As in PyTorchVideo and torchvision. Gaps differ by one, and frames repeat if there are too few, so flow between the
     chosen frames flickers: only for parity.
     """
-    places: list[int] = torch.linspace(0, frames - 1, count, device="cpu").clamp(0, frames - 1).long().tolist()
-    return places
+    indices: list[int] = torch.linspace(0, num_frames - 1, count, device="cpu").clamp(0, num_frames - 1).long().tolist()
+    return indices
 
 
-def as_pictures(clip: Tensor, scrambled: bool = False) -> Tensor:
+def flatten_to_images(clip: Tensor, scrambled: bool = False) -> Tensor:
     """Return a clip [B,C,T,H,W] as images [B*T,C,H,W], clip by clip.
 
     Args:

@@ -8,14 +8,14 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_core.specs import OutputSpec
-from medvid_two_stream.config import TORCHVISION_IMAGE, CNNLSTMConfig, channels_of
-from medvid_two_stream.network.decision import log_probability, only_output
-from medvid_two_stream.network.inputs import as_pictures, look
-from medvid_two_stream.network.trunks import TimmTrunk, image_net
+from medvid_two_stream.config import TORCHVISION_IMAGE, CNNLSTMConfig, count_channels
+from medvid_two_stream.network.decision import pool_log_probabilities, require_single_output
+from medvid_two_stream.network.inputs import build_input, flatten_to_images
+from medvid_two_stream.network.trunks import TimmTrunk, build_image_network
 
 
 class CNNLSTM(nn.Module):
-    """Image network, LSTM, ReLU and a linear layer, with an answer at every frame based on the frames so far.
+    """An image network, an LSTM, ReLU and a linear layer. Each frame's prediction is based on the frames so far.
 
     Trained on every frame (``NAME/frames`` [B,T',K]); the decision is the mean probability over real frames.
     """
@@ -23,12 +23,12 @@ class CNNLSTM(nn.Module):
     def __init__(self, config: CNNLSTMConfig, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__()
         self.config = config
-        self.output = only_output(outputs)
+        self.output = require_single_output(outputs)
         if config.trunk in TORCHVISION_IMAGE:
-            self.cnn = image_net(config.trunk, channels_of(config.input))
+            self.cnn = build_image_network(config.trunk, count_channels(config.input))
             width = self.cnn.fc.in_features
         else:
-            self.cnn = nn.ModuleDict({"body": TimmTrunk(config.trunk, channels_of(config.input))})
+            self.cnn = nn.ModuleDict({"body": TimmTrunk(config.trunk, count_channels(config.input))})
             width = self.cnn.body.width
         self.cnn.fc = nn.Linear(width, config.features)
         self.out = nn.Identity()
@@ -42,13 +42,13 @@ class CNNLSTM(nn.Module):
 
     def maps(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> [B,D,T,H/32,W/32]."""
-        found = as_pictures(x)
+        maps = flatten_to_images(x)
         for name, layer in self.cnn.named_children():
             if name not in ("avgpool", "fc"):
-                found = layer(found)
-        return cast(Tensor, self.out(torch.unflatten(found, 0, (x.shape[0], x.shape[2])).transpose(1, 2)))
+                maps = layer(maps)
+        return cast(Tensor, self.out(torch.unflatten(maps, 0, (x.shape[0], x.shape[2])).transpose(1, 2)))
 
-    def frames(self, x: Tensor) -> Tensor:
+    def classify_frames(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> logits [B,T,K]."""
         features = self.cnn.fc(self.maps(x).mean((3, 4)).transpose(1, 2))
         if not torch.is_autocast_enabled("cuda"):
@@ -58,6 +58,6 @@ class CNNLSTM(nn.Module):
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the decision [B,K] and the logits of every frame [B,T',K]."""
-        logits = self.frames(look(batch, self.config.input))
+        logits = self.classify_frames(build_input(batch, self.config.input))
         name = self.output.name
-        return {name: log_probability(logits, batch["frame_real"]), f"{name}/frames": logits}
+        return {name: pool_log_probabilities(logits, batch["frame_real"]), f"{name}/frames": logits}

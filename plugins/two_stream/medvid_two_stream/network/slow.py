@@ -7,17 +7,18 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_two_stream.network.stream import Head, Published, Stream, Window
+from medvid_two_stream.network.stream import CheckpointLayout, Head, Stream, Window
 
 SPATIAL_STRIDES = (1, 2, 2, 2)
 TEMPORAL_KERNELS = (1, 1, 3, 3)
 
-SLOW_MEAN, SLOW_STD = (0.45, 0.45, 0.45), (0.225, 0.225, 0.225)
+SLOW_MEAN = (0.45, 0.45, 0.45)
+SLOW_STD = (0.225, 0.225, 0.225)
 """Mean and standard deviation, for images in [0, 1], that PyTorchVideo's Kinetics weights were trained with."""
 
 
 class PlanarConv(nn.Conv3d):
-    """A convolution over space alone or over time alone, computed as the two-dimensional one that it is.
+    """A 3D convolution over space alone or over time alone, computed as the equivalent 2D convolution.
 
     Libraries have faster kernels for these on every device. With the channels last in memory, nothing is copied.
     """
@@ -35,7 +36,7 @@ class PlanarConv(nn.Conv3d):
 
 
 class Stem(nn.Module):
-    """[B,C,T,H,W] -> [B,width,T,H/4,W/4].
+    """The first convolution and max pooling, [B,C,T,H,W] -> [B,width,T,H/4,W/4].
 
     Args:
         channels: of the input.
@@ -43,9 +44,11 @@ class Stem(nn.Module):
         frames: number of frames that the convolution spans.
     """
 
-    def __init__(self, channels: int, width: int, frames: int = 1) -> None:
+    def __init__(self, channels: int, width: int, temporal_kernel: int = 1) -> None:
         super().__init__()
-        self.conv = PlanarConv(channels, width, (frames, 7, 7), (1, 2, 2), (frames // 2, 3, 3), bias=False)
+        self.conv = PlanarConv(
+            channels, width, (temporal_kernel, 7, 7), (1, 2, 2), (temporal_kernel // 2, 3, 3), bias=False
+        )
         self.norm = nn.BatchNorm3d(width)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -55,20 +58,24 @@ class Stem(nn.Module):
         return torch.unflatten(F.max_pool2d(images, 3, 2, 1), 0, (x.shape[0], x.shape[2])).transpose(1, 2)
 
 
-class Branch(nn.Module):
-    """A residual block's three convolutions: over time or pointwise, over space with its stride, back to full width."""
+class Bottleneck3d(nn.Module):
+    """The bottleneck of a residual block: a temporal (or pointwise), a spatial and a pointwise convolution."""
 
-    def __init__(self, source: int, inner: int, target: int, frames: int, stride: int) -> None:
+    def __init__(
+        self, in_channels: int, inner_channels: int, out_channels: int, temporal_kernel: int, stride: int
+    ) -> None:
         super().__init__()
-        self.conv_a = PlanarConv(source, inner, (frames, 1, 1), padding=(frames // 2, 0, 0), bias=False)
-        self.norm_a = nn.BatchNorm3d(inner)
-        self.conv_b = PlanarConv(inner, inner, (1, 3, 3), (1, stride, stride), (0, 1, 1), bias=False)
-        self.norm_b = nn.BatchNorm3d(inner)
-        self.conv_c = PlanarConv(inner, target, 1, bias=False)
-        self.norm_c = nn.BatchNorm3d(target)
+        self.conv_a = PlanarConv(
+            in_channels, inner_channels, (temporal_kernel, 1, 1), padding=(temporal_kernel // 2, 0, 0), bias=False
+        )
+        self.norm_a = nn.BatchNorm3d(inner_channels)
+        self.conv_b = PlanarConv(inner_channels, inner_channels, (1, 3, 3), (1, stride, stride), (0, 1, 1), bias=False)
+        self.norm_b = nn.BatchNorm3d(inner_channels)
+        self.conv_c = PlanarConv(inner_channels, out_channels, 1, bias=False)
+        self.norm_c = nn.BatchNorm3d(out_channels)
 
     def forward(self, x: Tensor) -> Tensor:
-        """[B,source,T,H,W] -> [B,target,T,H/stride,W/stride]."""
+        """[B,C,T,H,W] -> [B,C',T,H/stride,W/stride]."""
         x = F.relu(self.norm_a(self.conv_a(x)), inplace=True)
         x = F.relu(self.norm_b(self.conv_b(x)), inplace=True)
         return cast(Tensor, self.norm_c(self.conv_c(x)))
@@ -77,25 +84,27 @@ class Branch(nn.Module):
 class Block(nn.Module):
     """A residual block; the first of a stage has a convolution in its shortcut."""
 
-    def __init__(self, source: int, target: int, frames: int, stride: int, first: bool) -> None:
+    def __init__(self, in_channels: int, out_channels: int, temporal_kernel: int, stride: int, is_first: bool) -> None:
         super().__init__()
-        if first:
-            self.branch1_conv = PlanarConv(source, target, 1, (1, stride, stride), bias=False)
-            self.branch1_norm = nn.BatchNorm3d(target)
-        self.first = first
-        self.branch2 = Branch(source, target // 4, target, frames, stride)
+        if is_first:
+            self.branch1_conv = PlanarConv(in_channels, out_channels, 1, (1, stride, stride), bias=False)
+            self.branch1_norm = nn.BatchNorm3d(out_channels)
+        self.first = is_first
+        self.branch2 = Bottleneck3d(in_channels, out_channels // 4, out_channels, temporal_kernel, stride)
 
     def forward(self, x: Tensor) -> Tensor:
-        """[B,source,T,H,W] -> [B,target,T,H/stride,W/stride]."""
+        """[B,C,T,H,W] -> [B,C',T,H/stride,W/stride]."""
         shortcut = self.branch1_norm(self.branch1_conv(x)) if self.first else x
         return F.relu(shortcut + self.branch2(x), inplace=True)
 
 
-def _make_stage(source: int, target: int, blocks: int, frames: int, stride: int) -> nn.Module:
+def _make_stage(in_channels: int, out_channels: int, num_blocks: int, temporal_kernel: int, stride: int) -> nn.Module:
     """Return residual blocks of one width."""
-    first = Block(source, target, frames, stride, first=True)
-    rest = (Block(target, target, frames, 1, first=False) for _ in range(blocks - 1))
-    return nn.Sequential(OrderedDict(res_blocks=nn.Sequential(first, *rest)))
+    first_block = Block(in_channels, out_channels, temporal_kernel, stride, is_first=True)
+    other_blocks = (
+        Block(out_channels, out_channels, temporal_kernel, 1, is_first=False) for _ in range(num_blocks - 1)
+    )
+    return nn.Sequential(OrderedDict(res_blocks=nn.Sequential(first_block, *other_blocks)))
 
 
 class SlowResNet(Stream):
@@ -109,7 +118,7 @@ class SlowResNet(Stream):
         scratch: whether the stem spans three frames, as in PyTorchVideo's network without published weights.
     """
 
-    published = Published("blocks.0.conv.weight", "blocks.5.proj", "", SLOW_MEAN, SLOW_STD)
+    published = CheckpointLayout("blocks.0.conv.weight", "blocks.5.proj", "", SLOW_MEAN, SLOW_STD)
     head_name = "blocks.5"
 
     def __init__(
@@ -117,24 +126,26 @@ class SlowResNet(Stream):
     ) -> None:
         super().__init__()
         stages: list[nn.Module] = []
-        source = width
-        for number, count in enumerate(blocks):
-            target = 4 * width * 2**number
-            stages.append(_make_stage(source, target, count, TEMPORAL_KERNELS[number], SPATIAL_STRIDES[number]))
-            source = target
+        in_channels = width
+        for level, num_blocks in enumerate(blocks):
+            out_channels = 4 * width * 2**level
+            stages.append(
+                _make_stage(in_channels, out_channels, num_blocks, TEMPORAL_KERNELS[level], SPATIAL_STRIDES[level])
+            )
+            in_channels = out_channels
         self.blocks = nn.ModuleList([Stem(channels, width, 3 if scratch else 1), *stages, head])
         for module in self.modules():
             if isinstance(module, nn.Conv3d):
                 nn.init.kaiming_normal_(module.weight, mode="fan_out", nonlinearity="relu")
         self.to(memory_format=torch.channels_last_3d)
 
-    def look(self, x: Tensor) -> Tensor:
+    def run_trunk(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> [B,D,T,H/32,W/32]."""
         for block in self.blocks[:5]:
             x = block(x)
         return x
 
 
-def head_window(scratch: bool) -> Window:
+def get_head_window(scratch: bool) -> Window:
     """Return the window (frames, height, width) over which PyTorchVideo's head pools for images of 224 pixels."""
     return (4 if scratch else 8, 7, 7)

@@ -1,4 +1,4 @@
-"""A stream: from an input to a feature map, and from there to logits."""
+"""A stream of a two-stream network: a trunk that computes feature maps from one input, and its classifier."""
 
 from typing import NamedTuple, cast
 
@@ -6,7 +6,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_two_stream.network.inputs import as_pictures
+from medvid_two_stream.network.inputs import flatten_to_images
 
 KINETICS_MEAN = (0.43216, 0.394666, 0.37645)
 KINETICS_STD = (0.22803, 0.22145, 0.216989)
@@ -15,26 +15,26 @@ KINETICS_STD = (0.22803, 0.22145, 0.216989)
 Window = tuple[int, int, int]
 
 
-class Published(NamedTuple):
-    """The names used in a trunk's published files.
+class CheckpointLayout(NamedTuple):
+    """The parameter names and the input normalisation of a trunk's published checkpoints.
 
     Attributes:
         stem: the first convolution.
         classifier: prefix of the classifier's names.
-        inside: prefix that our names of the trunk's parameters have and the files' names lack.
+        key_prefix: the prefix that this plugin's parameter names have in addition to the checkpoint's.
         mean: mean with which the images were normalised.
         std: standard deviation with which they were normalised.
     """
 
     stem: str
     classifier: str
-    inside: str = "body."
+    key_prefix: str = "body."
     mean: tuple[float, float, float] = KINETICS_MEAN
     std: tuple[float, float, float] = KINETICS_STD
 
 
 class Head(nn.Module):
-    """Pooling, dropout and a linear layer.
+    """A classifier: pooling, dropout and a linear layer.
 
     Args:
         width: features D.
@@ -43,11 +43,11 @@ class Head(nn.Module):
         window: pool over windows of this many frames, rows and columns, one step apart, classify each window and
             average the logits. As the classifier is affine, this equals a mean of the features whose weights over time
             form a trapezoid (with 17 frames and windows of 8: 1, 2, …, 8, 8, 8, …, 2, 1). The window shrinks to fit
-            smaller maps. Dropout is drawn separately for every window. None: the mean over all positions, for any
+            smaller maps. Dropout is sampled separately for every window. None: the mean over all positions, for any
             size.
         one_logit: two classes from one logit z, as (0, z): softmax is then sigmoid, cross-entropy binary.
-        per_frame: do not pool over time; answer for every frame.
-        peak: take the maximum over each frame in place of the mean, which finds a small figure anywhere.
+        per_frame: do not pool over time, and return logits for every frame.
+        peak: take the maximum over each frame in place of the mean, which detects a small person at any position.
     """
 
     def __init__(
@@ -80,26 +80,27 @@ class Head(nn.Module):
             maps = self.norm_of_peaks(maps.amax((3, 4), keepdim=True))
         if self.window is None:
             return maps.mean((3, 4) if self.per_frame else (2, 3, 4), keepdim=True).permute(0, 2, 3, 4, 1)
-        window = [min(side, most) for side, most in zip(self.window, maps.shape[2:], strict=True)]
+        window = [min(side, map_side) for side, map_side in zip(self.window, maps.shape[2:], strict=True)]
         return F.avg_pool3d(maps, window, stride=1).permute(0, 2, 3, 4, 1)
 
     def forward(self, maps: Tensor) -> Tensor:
         """Maps [B,D,T,H,W] -> logits [B,K], or of every frame [B,T,K]. Without classes, D features take their place."""
+        pooled_axes = (2, 3) if self.per_frame else (1, 2, 3)
         if not self.classes:
-            return self.pool(maps).mean((2, 3) if self.per_frame else (1, 2, 3))
-        logits = self.proj(self.dropout(self.pool(maps))).mean((2, 3) if self.per_frame else (1, 2, 3))
+            return self.pool(maps).mean(pooled_axes)
+        logits = self.proj(self.dropout(self.pool(maps))).mean(pooled_axes)
         return F.pad(logits, (1, 0)) if self.one_logit else logits
 
 
 class Stream(nn.Module):
-    """A trunk with its classifier; subclasses define the trunk in `look`.
+    """A trunk with its classifier; subclasses define the trunk in `run_trunk`.
 
     Attributes:
-        published: names in published files of this trunk.
-        head_name: module that holds the classifier.
+        published: the layout of this trunk's published checkpoints.
+        head_name: the name of the submodule that is the classifier.
     """
 
-    published: Published
+    published: CheckpointLayout
     head_name = "head"
 
     def __init__(self) -> None:
@@ -108,10 +109,10 @@ class Stream(nn.Module):
 
     @property
     def width(self) -> int:
-        """The channels D of its last maps."""
+        """The number of channels D of the trunk's last feature maps."""
         return self.classifier.width
 
-    def look(self, x: Tensor) -> Tensor:
+    def run_trunk(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> [B,D,T',H',W']."""
         raise NotImplementedError
 
@@ -122,7 +123,7 @@ class Stream(nn.Module):
 
     def maps(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> features [B,D,T',H',W'], passed through the module ``out``, which attribution explains."""
-        return cast(Tensor, self.out(self.look(x)))
+        return cast(Tensor, self.out(self.run_trunk(x)))
 
     def forward(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> logits [B,K], or of every frame [B,T,K]. Without classes, the D features take their place."""
@@ -132,13 +133,13 @@ class Stream(nn.Module):
 class ClipStream(Stream):
     """A stream whose trunk maps clips [B,C,T,H,W] to [B,D,T',H',W']."""
 
-    def __init__(self, body: nn.Module, head: Head, published: Published) -> None:
+    def __init__(self, body: nn.Module, head: Head, published: CheckpointLayout) -> None:
         super().__init__()
         self.body = body
         self.head = head
         self.published = published
 
-    def look(self, x: Tensor) -> Tensor:
+    def run_trunk(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> [B,D,T',H',W']."""
         return cast(Tensor, self.body(x))
 
@@ -149,15 +150,15 @@ class FrameStream(ClipStream):
     Args:
         body: the trunk.
         head: a classifier of every frame.
-        published: names in published files of this trunk.
-        scrambled: mix channels and time as the original does; see `as_pictures`.
+        published: the layout of this trunk's published checkpoints.
+        scrambled: mix channels and time as the original does; see `flatten_to_images`.
     """
 
-    def __init__(self, body: nn.Module, head: Head, published: Published, scrambled: bool = False) -> None:
+    def __init__(self, body: nn.Module, head: Head, published: CheckpointLayout, scrambled: bool = False) -> None:
         super().__init__(body, head, published)
         self.scrambled = scrambled
 
-    def look(self, x: Tensor) -> Tensor:
+    def run_trunk(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> [B,D,T,H',W']."""
-        maps = self.body(as_pictures(x, self.scrambled))
+        maps = self.body(flatten_to_images(x, self.scrambled))
         return torch.unflatten(maps, 0, (x.shape[0], x.shape[2])).transpose(1, 2)

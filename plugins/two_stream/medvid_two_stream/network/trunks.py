@@ -1,4 +1,4 @@
-"""Trunks by name: the slow networks, and those of torchvision and timm behind the same interface."""
+"""Builds a stream's trunk by name: a slow 3D ResNet, or a torchvision or timm network behind the same interface."""
 
 from collections import OrderedDict
 from typing import Any, cast
@@ -16,14 +16,15 @@ from medvid_two_stream.config import (
     TORCHVISION_IMAGE,
     TORCHVISION_VIDEO,
     TrunkConfig,
-    channels_of,
+    count_channels,
 )
-from medvid_two_stream.network.compact import WIDTH, CompactNet
-from medvid_two_stream.network.slow import SlowResNet, Stem, head_window
-from medvid_two_stream.network.stream import ClipStream, FrameStream, Head, Published, Stream
+from medvid_two_stream.network.compact import COMPACT_WIDTH, CompactNet
+from medvid_two_stream.network.slow import SlowResNet, Stem, get_head_window
+from medvid_two_stream.network.stream import CheckpointLayout, ClipStream, FrameStream, Head, Stream
 
-IMAGENET = ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
-MVIT = ((0.45, 0.45, 0.45), (0.225, 0.225, 0.225))
+# The mean and the standard deviation of each colour channel, for images in [0, 1].
+IMAGENET_NORMALISATION = ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
+MVIT_NORMALISATION = ((0.45, 0.45, 0.45), (0.225, 0.225, 0.225))
 
 
 class MViTMaps(nn.Module):
@@ -42,11 +43,11 @@ class MViTMaps(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> [B,D,T/2,H/32,W/32]."""
         x = self.conv_proj(x)
-        place = tuple(x.shape[2:])
+        grid_shape = tuple(x.shape[2:])
         x = self.pos_encoding(x.flatten(2).transpose(1, 2))
         for block in self.blocks:
-            x, place = block(x, place)
-        return torch.unflatten(self.norm(x)[:, 1:].transpose(1, 2), 2, place)
+            x, grid_shape = block(x, grid_shape)
+        return torch.unflatten(self.norm(x)[:, 1:].transpose(1, 2), 2, grid_shape)
 
 
 class TimmTrunk(nn.Module):
@@ -54,15 +55,17 @@ class TimmTrunk(nn.Module):
 
     Attributes:
         width: the channels D of these maps.
-        published: names in published files, and the usual normalisation.
+        published: the parameter names and the normalisation of its published checkpoints.
     """
 
     def __init__(self, name: str, channels: int) -> None:
         super().__init__()
         self.net = create_backbone(name, channels, "model.trunk", num_classes=0)
-        about = self.net.pretrained_cfg
+        pretrained_config = self.net.pretrained_cfg
         stem = next(iter(list_stems(self.net)), "")
-        self.published = Published(stem, "", "body.net.", tuple(about["mean"]), tuple(about["std"]))
+        self.published = CheckpointLayout(
+            stem, "", "body.net.", tuple(pretrained_config["mean"]), tuple(pretrained_config["std"])
+        )
         prune_backbone(self.net)
         with try_backbone(self.net, channels) as frame:
             self.width: int = self(frame).shape[1]
@@ -73,58 +76,72 @@ class TimmTrunk(nn.Module):
         return compute_last_maps(self.net, frames)[0]
 
 
-def _with_channels(parent: nn.Module, name: str, channels: int) -> None:
+def _set_input_channels(parent: nn.Module, name: str, channels: int) -> None:
     """Replace a first convolution by one for another number of channels."""
-    old = cast(Any, getattr(parent, name))
-    if old.in_channels == channels:
+    old_conv = cast(Any, getattr(parent, name))
+    if old_conv.in_channels == channels:
         return
-    new = type(old)(channels, old.out_channels, old.kernel_size, old.stride, old.padding, bias=old.bias is not None)
-    setattr(parent, name, new)
+    new_conv = type(old_conv)(
+        channels,
+        old_conv.out_channels,
+        old_conv.kernel_size,
+        old_conv.stride,
+        old_conv.padding,
+        bias=old_conv.bias is not None,
+    )
+    setattr(parent, name, new_conv)
 
 
-def image_net(trunk: str, channels: int) -> Any:
+def build_image_network(trunk: str, channels: int) -> Any:
     """Return torchvision's image network for inputs of any number of channels, freshly initialised."""
     net = {"resnet18": resnet18, "resnet50": resnet50}[trunk](weights=None)
-    _with_channels(net, "conv1", channels)
+    _set_input_channels(net, "conv1", channels)
     return net.to(memory_format=torch.channels_last)
 
 
-def _layers(net: nn.Module, without: tuple[str, ...]) -> nn.Sequential:
+def _collect_layers(net: nn.Module, excluded: tuple[str, ...]) -> nn.Sequential:
     """Return the named children of a network that runs them in sequence."""
-    return nn.Sequential(OrderedDict((name, child) for name, child in net.named_children() if name not in without))
+    return nn.Sequential(OrderedDict((name, child) for name, child in net.named_children() if name not in excluded))
 
 
-def _torchvision_video(trunk: str, channels: int) -> tuple[nn.Module, int, Published]:
-    """Return the body, number of features and published names of a torchvision network."""
+def _build_torchvision_video(trunk: str, channels: int) -> tuple[nn.Module, int, CheckpointLayout]:
+    """Return the body, the number of features and the checkpoint layout of a torchvision video network."""
     if trunk == "mvit_v2_s":
         net = mvit_v2_s(weights=None)
-        _with_channels(net, "conv_proj", channels)
-        return MViTMaps(net), 768, Published("conv_proj.weight", "head", "body.", *MVIT)
+        _set_input_channels(net, "conv_proj", channels)
+        return MViTMaps(net), 768, CheckpointLayout("conv_proj.weight", "head", "body.", *MVIT_NORMALISATION)
     if trunk == "swin3d_t":
         net = swin3d_t(weights=None)
-        _with_channels(net.patch_embed, "proj", channels)
-        body = _layers(net, without=("avgpool", "head")).append(Permute([0, 4, 1, 2, 3]))  # its channels come last
-        return body, net.num_features, Published("patch_embed.proj.weight", "head", "body.", *IMAGENET)
+        _set_input_channels(net.patch_embed, "proj", channels)
+        body = _collect_layers(net, excluded=("avgpool", "head")).append(
+            Permute([0, 4, 1, 2, 3])
+        )  # its channels come last
+        return (
+            body,
+            net.num_features,
+            CheckpointLayout("patch_embed.proj.weight", "head", "body.", *IMAGENET_NORMALISATION),
+        )
     net = {"r3d_18": r3d_18, "r2plus1d_18": r2plus1d_18}[trunk](weights=None)
-    _with_channels(net.stem, "0", channels)
-    return _layers(net, without=("avgpool", "fc")), 512, Published("stem.0.weight", "fc")
+    _set_input_channels(net.stem, "0", channels)
+    return _collect_layers(net, excluded=("avgpool", "fc")), 512, CheckpointLayout("stem.0.weight", "fc")
 
 
-def make_stream(config: TrunkConfig, trunk: str, name: str, classes: int) -> Stream:
-    """Make a stream.
+def make_stream(config: TrunkConfig, trunk: str, name: str, num_classes: int) -> Stream:
+    """Build a stream: a trunk and its classifier.
 
     Args:
-        config: its sizes.
-        trunk: which network.
-        name: its input.
-        classes: K; 0 for features alone.
+        config: the model's settings.
+        trunk: the trunk's architecture.
+        name: the name of the stream's input, such as ``rgb``.
+        num_classes: K; 0 for features alone.
     """
-    channels = channels_of(name)
+    channels = count_channels(name)
     if trunk == COMPACT:
-        return CompactNet(channels, Head(WIDTH, classes, config.dropout, peak=True), name in ("rgb", "masked-rgb"))
+        is_rgb = name in ("rgb", "masked-rgb")
+        return CompactNet(channels, Head(COMPACT_WIDTH, num_classes, config.dropout, peak=True), is_rgb)
     if trunk in SLOW_BLOCKS:
-        window = head_window(config.scratch) if config.compat else None
-        head = Head(32 * config.width, classes, config.dropout, window, one_logit=config.compat)
+        window = get_head_window(config.scratch) if config.compat else None
+        head = Head(32 * config.width, num_classes, config.dropout, window, one_logit=config.compat)
         net = SlowResNet(channels, head, config.blocks or SLOW_BLOCKS[trunk], config.width, config.scratch)
         if config.compat:  # the original replaces the stem by one with torch's initialisation
             stem = cast(Stem, net.blocks[0]).conv
@@ -132,14 +149,18 @@ def make_stream(config: TrunkConfig, trunk: str, name: str, classes: int) -> Str
             stem.to(memory_format=torch.channels_last_3d)
         return net
     if trunk in TORCHVISION_IMAGE:
-        net = image_net(trunk, channels)
+        net = build_image_network(trunk, channels)
         # the original's head has no dropout
         dropout = 0.0 if config.compat else config.dropout
-        head = Head(net.fc.in_features, classes, dropout, one_logit=config.compat, per_frame=True)
-        frames = _layers(net, without=("avgpool", "fc"))
-        return FrameStream(frames, head, Published("conv1.weight", "fc", "body.", *IMAGENET), config.compat)
+        head = Head(net.fc.in_features, num_classes, dropout, one_logit=config.compat, per_frame=True)
+        frame_layers = _collect_layers(net, excluded=("avgpool", "fc"))
+        return FrameStream(
+            frame_layers, head, CheckpointLayout("conv1.weight", "fc", "body.", *IMAGENET_NORMALISATION), config.compat
+        )
     if trunk not in TORCHVISION_VIDEO:
         backbone = TimmTrunk(trunk, channels)
-        return FrameStream(backbone, Head(backbone.width, classes, config.dropout, per_frame=True), backbone.published)
-    body, width, published = _torchvision_video(trunk, channels)
-    return ClipStream(body, Head(width, classes, config.dropout), published)
+        return FrameStream(
+            backbone, Head(backbone.width, num_classes, config.dropout, per_frame=True), backbone.published
+        )
+    body, width, published = _build_torchvision_video(trunk, channels)
+    return ClipStream(body, Head(width, num_classes, config.dropout), published)

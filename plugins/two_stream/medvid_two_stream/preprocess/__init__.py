@@ -1,1 +1,1 @@
-"""From the video of a walking person to the networks' inputs. Importing this package alone does not import torch."""
+"""Gait preprocessing: from the video of a walking person to the networks' inputs. This module does not import torch."""

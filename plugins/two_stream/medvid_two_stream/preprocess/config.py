@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from medvid_core.config.settings import check_setting, require_choice
 
 BACKGROUND = "background"
-"""Name of the method without weights: differences from the empty scene."""
+"""The value that selects background subtraction, which needs no weights."""
 
-WHOLE = "none"
-"""In place of a way to find people: nobody is looked for, and the whole frame is kept."""
+WHOLE_FRAME = "none"
+"""The value of ``preprocess.person`` that turns person detection off, and keeps the whole frame."""
 
 DETECTORS = ("fasterrcnn_resnet50_fpn_v2", "fasterrcnn_resnet50_fpn", "fasterrcnn_mobilenet_v3_large_fpn")
 SEGMENTERS = (
@@ -19,14 +19,14 @@ SEGMENTERS = (
     "lraspp_mobilenet_v3_large",
 )
 POSES = ("pose_landmarker_full", "pose_landmarker_lite", "pose_landmarker_heavy")
-"""MediaPipe's pose landmarkers: people, masks and joints in one."""
+"""MediaPipe's pose landmarkers, each of which detects people and gives their masks and joints."""
 
-GIVEN = "data"
-"""Name of the joints that the data set has."""
+DATASET_JOINTS = "data"
+"""The value of ``preprocess.joints`` that takes the joints from the data set."""
 
 FLOW_NETWORKS = ("raft_large", "raft_small")
 FLOW_METHODS = ("dis", "farneback")
-WHO = ("walker", "shorter")
+PATIENT_RULES = ("walker", "shorter")
 
 
 @dataclass
@@ -48,8 +48,8 @@ class GaitConfig:
             video and its flow.
         rate: frames a second of the prepared video, whatever the rate of the recording. It replaces ``stride``, unless
             it is 0.
-        needs_walk: whether a video that shows no walk is left out of training, and gets the reason in place of a class.
-            Otherwise, it gets a caution. Only MediaPipe and ``background`` can tell.
+        needs_walk: whether a video that shows no walk is excluded from training, and gets the reason in place of a
+            predicted class. Otherwise, it gets a warning. Only MediaPipe and ``background`` can detect this.
         mask: how the person is separated from the background: by a network of torchvision
             (``maskrcnn_resnet50_fpn_v2``, ``maskrcnn_resnet50_fpn``, ``deeplabv3_resnet50``,
             ``deeplabv3_mobilenet_v3_large``, ``lraspp_mobilenet_v3_large``), by a ``pose_landmarker_…`` of MediaPipe,
@@ -72,11 +72,11 @@ class GaitConfig:
     needs_walk: bool = False
 
     def __post_init__(self) -> None:
-        require_choice("preprocess.person", self.person, (*DETECTORS, *POSES, BACKGROUND, WHOLE))
-        require_choice("preprocess.who", self.who, WHO)
+        require_choice("preprocess.person", self.person, (*DETECTORS, *POSES, BACKGROUND, WHOLE_FRAME))
+        require_choice("preprocess.who", self.who, PATIENT_RULES)
         require_choice("preprocess.mask", self.mask, (*SEGMENTERS, *POSES, BACKGROUND))
         require_choice("preprocess.flow", self.flow, (*FLOW_NETWORKS, *FLOW_METHODS))
-        require_choice("preprocess.joints", self.joints, (*POSES, GIVEN))
+        require_choice("preprocess.joints", self.joints, (*POSES, DATASET_JOINTS))
         check_setting(0 <= self.score <= 1, "preprocess.score", self.score, "from 0 to 1")
         check_setting(self.size >= 16, "preprocess.size", self.size, "at least 16 pixels")
         check_setting(self.rate >= 0, "preprocess.rate", self.rate, "0 or more")

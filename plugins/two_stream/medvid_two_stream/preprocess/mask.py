@@ -1,4 +1,4 @@
-"""Separate the person from the background in every frame of the prepared video."""
+"""The pipeline step ``mask``: segmentation of the person in every frame of the prepared video."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -12,17 +12,19 @@ from torch import Tensor, nn
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_standard.prepare import Made, Work
-from medvid_two_stream.preprocess.background import Scene
-from medvid_two_stream.preprocess.boxes import FITS, Boxes, boxes_within, crop, overlaps
+from medvid_two_stream.preprocess.background import BackgroundModel
+from medvid_two_stream.preprocess.boxes import MIN_MATCH_IOU, Boxes, compute_iou, crop, map_boxes_to_crops
 from medvid_two_stream.preprocess.config import GaitConfig
-from medvid_two_stream.preprocess.pose import Landmarker, Person, recall_patient
+from medvid_two_stream.preprocess.pose import Landmarker, Person, load_patient_poses
 from medvid_two_stream.preprocess.weights import Published
 
-_CHUNK = 8  # frames in memory at once
-_AROUND = 0.06  # share of the box's height: how far parts of the person may reach beyond the tracked box
-_BULK = 0.25  # share of the box: a part that fills this much belongs to the person, even if it extends to somebody else
-_HOLE = 0.004  # share of the box: smaller holes are closed
-_FEWEST = 0.5  # smallest share of frames with a mask of the person
+_CHUNK_FRAMES = 8  # frames in memory at once
+_BOX_MARGIN = 0.06  # fraction of the box's height by which the person may reach beyond the tracked box
+_LARGE_COMPONENT_AREA = (
+    0.25  # fraction of the box: a component this large belongs to the person, even if it extends to somebody else
+)
+_MAX_HOLE_AREA = 0.004  # fraction of the box: smaller holes are closed
+_MIN_MASKED_FRACTION = 0.5  # the smallest fraction of frames that must have a mask of the person
 
 
 def make_masks(config: GaitConfig, segmenter: Published | Landmarker, work: Work) -> Made:
@@ -31,119 +33,127 @@ def make_masks(config: GaitConfig, segmenter: Published | Landmarker, work: Work
     Raises:
         DataError: half of the frames give no mask of the person, or (without a network) the camera moves.
     """
-    followed = work.details["person"]
+    person_details = work.details["person"]
     if isinstance(segmenter, Landmarker):
-        masks = _by_pose(
-            recall_patient(work) if config.mask == config.person else segmenter.followed(work), config.size
-        )
+        people = load_patient_poses(work) if config.mask == config.person else segmenter.detect_patient(work)
+        masks = _segment_by_pose(people, config.size)
     elif segmenter.needed:
-        masks = _by_network(segmenter, work, followed)
+        masks = _segment_by_network(segmenter, work, person_details)
     else:
-        masks = _by_difference(work, followed, config.size)
-    empty = []
+        masks = _segment_by_background(work, person_details, config.size)
+    empty_frames = []
 
-    def noted() -> Iterator[Array]:
-        for number, mask in enumerate(masks):
+    def record_empty_masks() -> Iterator[Array]:
+        for index, mask in enumerate(masks):
             if not (mask > 127).any():
-                empty.append(number)
+                empty_frames.append(index)
             yield mask[None]
 
-    work.write("person_mask", "mask", noted())
-    if len(empty) > (1 - _FEWEST) * work.case.frames:
-        other = "background" if segmenter.needed else "maskrcnn_resnet50_fpn_v2"
+    work.write("person_mask", "mask", record_empty_masks())
+    if len(empty_frames) > (1 - _MIN_MASKED_FRACTION) * work.case.frames:
+        alternative = "background" if segmenter.needed else "maskrcnn_resnet50_fpn_v2"
         raise DataError(
-            f"preprocess.mask={config.mask} does not tell the person from the rest in {len(empty)} of "
-            f"{work.case.frames} frames. Try preprocess.mask={other}."
+            f"preprocess.mask={config.mask} does not tell the person from the rest in {len(empty_frames)} of "
+            f"{work.case.frames} frames. Try preprocess.mask={alternative}."
         )
-    return Made(note=f"no mask in {len(empty)} of {work.case.frames} frames" if empty else "")
+    return Made(note=f"no mask in {len(empty_frames)} of {work.case.frames} frames" if empty_frames else "")
 
 
-def _by_difference(work: Work, followed: Mapping[str, Any], size: int) -> Iterator[Array]:
-    """Yield the differences from the empty scene within reach of the tracked box."""
-    frames = [int(frame) for frame in followed["frames"]]
-    squares, boxes = np.array(followed["squares"]), np.array(followed["boxes"])
+def _segment_by_background(work: Work, person_details: Mapping[str, Any], size: int) -> Iterator[Array]:
+    """Yield the foreground masks near the tracked box, from background subtraction."""
+    frames = [int(frame) for frame in person_details["frames"]]
+    squares = np.array(person_details["squares"])
+    boxes = np.array(person_details["boxes"])
     height, width = work.read_source([0]).shape[1:3]
     side = float(np.median(squares[:, 2] - squares[:, 0]))
-    scene = Scene(work.read_source, work.source.frames, round(max(height, width) * min(1.0, size / side)))
-    for first in range(0, len(frames), _CHUNK):
-        for number, image in enumerate(scene.small(frames[first : first + _CHUNK]), first):
-            mask = belonging(scene.foreground(image), boxes[number] * scene.scale)
-            yield crop(255 * mask, squares[number] * scene.scale, size)
+    max_side = round(max(height, width) * min(1.0, size / side))  # no finer than the crops need
+    background = BackgroundModel(work.read_source, work.source.frames, max_side)
+    for start in range(0, len(frames), _CHUNK_FRAMES):
+        for index, image in enumerate(background.small(frames[start : start + _CHUNK_FRAMES]), start):
+            mask = select_person_components(background.segment_foreground(image), boxes[index] * background.scale)
+            yield crop(255 * mask, squares[index] * background.scale, size)
 
 
-def belonging(mask: npt.NDArray[np.uint8], box: Boxes) -> npt.NDArray[np.uint8]:
-    """Return the part of a mask [h,w] within reach of a box, with small holes closed.
+def select_person_components(mask: npt.NDArray[np.uint8], box: Boxes) -> npt.NDArray[np.uint8]:
+    """Return the connected components of a mask [h,w] that lie near a box, with small holes closed.
 
-    Parts that lie mostly outside are kept only if they fill much of the box: two people who touch form one part.
+    A component that lies mostly outside is kept only if it fills much of the box: two people who touch form one.
     """
-    near = _reach(box, mask.shape)
+    near_box = _mask_around_box(box, mask.shape)
     labels: Array = cv2.connectedComponents(mask, connectivity=8)[1]
-    every = np.bincount(labels.ravel())
-    inside = np.bincount((labels * near).ravel(), minlength=len(every))
-    kept = (inside > 0.5 * every) | (inside > _BULK * (box[2] - box[0]) * (box[3] - box[1]))
-    kept[0] = False
-    person = (kept[labels] & (near > 0)).astype(np.uint8)
-    holes, numbers, stats, _ = cv2.connectedComponentsWithStats(1 - person, connectivity=4)
-    small = stats[:, cv2.CC_STAT_AREA] < _HOLE * (box[2] - box[0]) * (box[3] - box[1])
-    return np.where(small[numbers] & (holes > 1), 1, person).astype(np.uint8)
+    component_areas = np.bincount(labels.ravel())
+    areas_near_box = np.bincount((labels * near_box).ravel(), minlength=len(component_areas))
+    is_mostly_near = areas_near_box > 0.5 * component_areas
+    is_large = areas_near_box > _LARGE_COMPONENT_AREA * (box[2] - box[0]) * (box[3] - box[1])
+    is_kept = is_mostly_near | is_large
+    is_kept[0] = False  # the background
+    person = (is_kept[labels] & (near_box > 0)).astype(np.uint8)
+    num_labels, hole_labels, stats, _ = cv2.connectedComponentsWithStats(1 - person, connectivity=4)
+    is_small = stats[:, cv2.CC_STAT_AREA] < _MAX_HOLE_AREA * (box[2] - box[0]) * (box[3] - box[1])
+    return np.where(is_small[hole_labels] & (num_labels > 1), 1, person).astype(np.uint8)
 
 
-def _reach(box: Boxes, shape: tuple[int, ...]) -> npt.NDArray[np.uint8]:
-    """Return a mask [h,w] of the area within reach of a box."""
-    reach = _AROUND * (box[3] - box[1])
-    left, top = (max(0, int(edge - reach)) for edge in box[:2])
-    right, bottom = (max(0, int(np.ceil(edge + reach))) for edge in box[2:])
-    near = np.zeros(shape, np.uint8)
-    near[top:bottom, left:right] = 1
-    return near
+def _mask_around_box(box: Boxes, shape: tuple[int, ...]) -> npt.NDArray[np.uint8]:
+    """Return a mask [h,w] of a box that is enlarged by `_BOX_MARGIN`."""
+    margin = _BOX_MARGIN * (box[3] - box[1])
+    left, top = (max(0, int(edge - margin)) for edge in box[:2])
+    right, bottom = (max(0, int(np.ceil(edge + margin))) for edge in box[2:])
+    region = np.zeros(shape, np.uint8)
+    region[top:bottom, left:right] = 1
+    return region
 
 
-def _by_pose(people: Iterator[Person | None], size: int) -> Iterator[Array]:
-    """Yield the confidence that belongs to the tracked person's pose, uint8 [size,size]."""
-    nothing = np.zeros((size, size), np.uint8)
+def _segment_by_pose(people: Iterator[Person | None], size: int) -> Iterator[Array]:
+    """Yield the pose network's soft mask of the tracked person, uint8 [size,size]."""
+    empty_mask = np.zeros((size, size), np.uint8)
     for person in people:
-        yield nothing if person is None else (255 * person.mask).round().astype(np.uint8)
+        yield empty_mask if person is None else (255 * person.mask).round().astype(np.uint8)
 
 
-def _by_network(segmenter: Published, work: Work, followed: Mapping[str, Any]) -> Iterator[Array]:
+def _segment_by_network(segmenter: Published, work: Work, person_details: Mapping[str, Any]) -> Iterator[Array]:
     """Yield a network's confidence in the tracked person for each pixel, uint8 [size,size]."""
-    network, person = segmenter.network(work.device), segmenter.class_number("person")
-    boxes = boxes_within(followed, work.read([0]).shape[1])
-    for first in range(0, work.case.frames, _CHUNK):
-        images, near = work.read(range(first, min(first + _CHUNK, work.case.frames))), boxes[first : first + _CHUNK]
+    network = segmenter.load_network(work.device)
+    person_class = segmenter.class_number("person")
+    boxes = map_boxes_to_crops(person_details, work.read([0]).shape[1])
+    for start in range(0, work.case.frames, _CHUNK_FRAMES):
+        images = work.read(range(start, min(start + _CHUNK_FRAMES, work.case.frames)))
+        chunk_boxes = boxes[start : start + _CHUNK_FRAMES]
         video = torch.from_numpy(images).to(work.device).permute(0, 3, 1, 2).float() / 255
         with torch.inference_mode():
             if "rcnn" in segmenter.name:
-                answers = zip(network(list(video)), near, strict=True)
-                masks = [the_one(answer, person, box) for answer, box in answers]
+                detections_and_boxes = zip(network(list(video)), chunk_boxes, strict=True)
+                masks = [
+                    select_matching_mask(detections, person_class, box) for detections, box in detections_and_boxes
+                ]
             else:
-                masks = list(_classes(network, video, segmenter)[:, person])
-        for mask, box in zip(masks, near, strict=True):
-            sure = (255 * mask).round().byte().cpu().numpy()
-            yield sure * _reach(box, sure.shape)
+                masks = list(_predict_class_probabilities(network, video, segmenter)[:, person_class])
+        for mask, box in zip(masks, chunk_boxes, strict=True):
+            confidence = (255 * mask).round().byte().cpu().numpy()
+            yield confidence * _mask_around_box(box, confidence.shape)
 
 
-def _classes(network: nn.Module, video: Tensor, segmenter: Published) -> Tensor:
+def _predict_class_probabilities(network: nn.Module, video: Tensor, segmenter: Published) -> Tensor:
     """Return the probability of every class, float [T,K,H,W], of frames normalised as the weights were trained."""
-    rules = segmenter.entry.transforms()
-    mean, std = (video.new_tensor(values).view(3, 1, 1) for values in (rules.mean, rules.std))
+    transforms = segmenter.weights_entry.transforms()
+    mean = video.new_tensor(transforms.mean).view(3, 1, 1)
+    std = video.new_tensor(transforms.std).view(3, 1, 1)
     logits: Tensor = network((video - mean) / std)["out"]
     return logits.softmax(1)
 
 
-def the_one(answer: Mapping[str, Tensor], person: int, box: Boxes) -> Tensor:
+def select_matching_mask(detections: Mapping[str, Tensor], person_class: int, box: Boxes) -> Tensor:
     """Return the mask, float [H,W], whose box best matches that of the tracked person; empty if none matches.
 
     Args:
-        answer: output of a torchvision detector for one frame: ``boxes`` [N,4], ``labels``, ``scores``, ``masks``
+        detections: output of a torchvision detector for one frame: ``boxes`` [N,4], ``labels``, ``scores``, ``masks``
             [N,1,H,W].
-        person: class number of people.
+        person_class: the index of the class "person".
         box: box of the tracked person.
     """
-    people = (answer["labels"] == person) & (answer["scores"] >= 0.5)
-    masks = answer["masks"][people, 0]
+    is_person = (detections["labels"] == person_class) & (detections["scores"] >= 0.5)
+    masks = detections["masks"][is_person, 0]
     if not len(masks):
-        return answer["masks"].new_zeros(answer["masks"].shape[-2:])
-    alike = overlaps(box[None], answer["boxes"][people].cpu().double().numpy())[0]
-    best = int(alike.argmax())
-    return masks[best] if alike[best] >= FITS else torch.zeros_like(masks[0])
+        return detections["masks"].new_zeros(detections["masks"].shape[-2:])
+    ious = compute_iou(box[None], detections["boxes"][is_person].cpu().double().numpy())[0]
+    best = int(ious.argmax())
+    return masks[best] if ious[best] >= MIN_MATCH_IOU else torch.zeros_like(masks[0])

@@ -1,1 +1,1 @@
-"""Measure a walk from the joints of one person: find the steps in straight walking, and derive the clinic's numbers."""
+"""Gait analysis from one person's joints: step detection in straight walking, and the clinical gait parameters."""

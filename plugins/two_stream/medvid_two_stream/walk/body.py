@@ -1,4 +1,4 @@
-"""Where the parts of the body lie among `JOINTS`. Each pair is left, then right."""
+"""The indices of the body's joint pairs in `JOINTS`, and body measurements. Each pair is left, then right."""
 
 import numpy as np
 
@@ -8,9 +8,9 @@ SIDES = ("left", "right")
 SHOULDERS, HIPS, KNEES, ANKLES, HEELS, TOES = (slice(left, left + 2) for left in (1, 7, 9, 11, 13, 15))
 
 
-def measure_distance(joints: Array, one: slice, other: slice) -> Array:
+def measure_distance(joints: Array, first_pair: slice, second_pair: slice) -> Array:
     """Return the distance between two kinds of joint [...,17,2] on each side, [...,2]."""
-    return np.asarray(np.linalg.norm(joints[..., one, :] - joints[..., other, :], axis=-1))
+    return np.asarray(np.linalg.norm(joints[..., first_pair, :] - joints[..., second_pair, :], axis=-1))
 
 
 def measure_height(joints: Array) -> Array:

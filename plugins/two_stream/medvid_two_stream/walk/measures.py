@@ -1,4 +1,7 @@
-"""The numbers of a walk. Each counts only straight walking, and is withheld if the video cannot show it."""
+"""Clinical gait parameters: cadence, step times, trunk angles and the knees' range of motion.
+
+Only straight walking counts. A parameter that the video cannot show is withheld: it has a reason in place of a value.
+"""
 
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
@@ -14,10 +17,10 @@ from medvid_two_stream.walk.angles import measure_bend, measure_lean, measure_ra
 from medvid_two_stream.walk.body import KNEES, SIDES
 from medvid_two_stream.walk.steps import Activity, Bout, Walk
 
-FEWEST_STEPS = 2
-"""So many whole steps make a walk."""
+MIN_WALK_STEPS = 2
+"""The smallest number of whole steps that counts as a walk."""
 
-_BLANKS = {
+_VALUE_TEMPLATES = {
     value.name: value
     for value in (
         Value("steps", title="Steps in straight walking", decimals=0),
@@ -31,20 +34,25 @@ _BLANKS = {
     )
 }
 
-COLUMNS = tuple(value.column for value in _BLANKS.values())
-"""The columns that every table has."""
+COLUMNS = tuple(value.column for value in _VALUE_TEMPLATES.values())
+"""The columns that the table of measurements always has."""
 
-_TIMES = tuple(name for name in _BLANKS if name.startswith(("cadence", "step_time")))
-_CLEAR = 0.85  # the mean visibility of a knee; below it, networks draw the far leg too much like the near one
-_FEWEST_FOR_VARIATION = 4  # steps of a side
+_TEMPORAL_PARAMETERS = tuple(name for name in _VALUE_TEMPLATES if name.startswith(("cadence", "step_time")))
+_MIN_KNEE_VISIBILITY = (
+    0.85  # the mean visibility of a knee; below it, networks place the far leg too much like the near one
+)
+_MIN_STEPS_FOR_VARIATION = 4  # steps of a side
 
+# The reasons for withheld values, and the warnings.
 _NO_STEP = "no whole step is seen"
 _NO_RATE = "the frame rate is unknown"
-_MERGED = "one foot seems only to catch up with the other (a step-to gait), so two steps are taken for one"
+_MERGED_STEPS = "one foot seems only to catch up with the other (a step-to gait), so two steps are taken for one"
 _NO_SIDE_VIEW = "the walk is not seen from the side"
 _NO_SIDES = "the legs cannot be told apart"
-_UNPROVEN = "No angle of this method has been compared with a real reference, such as motion capture."
-_MAY_BE_TILTED = "The path does not show whether the camera is level, so any tilt of the camera is part of the lean."
+_UNVALIDATED_WARNING = "No angle of this method has been compared with a real reference, such as motion capture."
+_CAMERA_TILT_WARNING = (
+    "The path does not show whether the camera is level, so any tilt of the camera is part of the lean."
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,21 +68,21 @@ class Step(Event):
 
 
 def explain_no_walk(walk: Walk) -> str:
-    """Return why this is no walk; empty if it is one."""
-    if walk.steps >= FEWEST_STEPS:
+    """Return why a person's movement does not count as a walk; empty if it does."""
+    if walk.steps >= MIN_WALK_STEPS:
         return ""
-    seen = [each for each in walk.activities if each != Activity.UNSEEN]
-    if not seen:
+    visible_activities = [activity for activity in walk.activities if activity != Activity.UNSEEN]
+    if not visible_activities:
         return "No walk is shown: nobody is in view from the shoulders to the feet."
     for activity in (Activity.STANDING, Activity.SITTING):
-        if seen.count(activity) > 0.9 * len(seen):
+        if visible_activities.count(activity) > 0.9 * len(visible_activities):
             return f"No walk is shown: the person is {activity}."
-    return f"Too few steps: {FEWEST_STEPS} whole ones in straight walking are needed, and it shows {walk.steps}."
+    return f"Too few steps: {MIN_WALK_STEPS} whole ones in straight walking are needed, and it shows {walk.steps}."
 
 
 @dataclass(frozen=True)
-class Clock:
-    """The times of the analysed frames, and their numbers. Unless it ``is_timed``, the frame rate is only assumed."""
+class FrameTimes:
+    """The times and the indices of the analysed frames. If ``is_timed`` is false, the frame rate is only assumed."""
 
     times_s: Array
     frames: Sequence[int]
@@ -92,157 +100,178 @@ class Clock:
 
 
 def measure_walk(walk: Walk, frames: Sequence[int], is_timed: bool = True) -> Measurements:
-    """Measure a walk in these frames of its recording. Unless it ``is_timed``, the frame rate is only assumed."""
-    count = replace(_BLANKS["steps"], value=walk.steps)
+    """Compute the gait parameters of a walk in the given frames. If ``is_timed`` is false, times are withheld."""
+    step_count = replace(_VALUE_TEMPLATES["steps"], value=walk.steps)
     if not walk.steps:
-        withheld = [_withhold(name, _NO_STEP) for name in _BLANKS if name != "steps"]
-        return Measurements([count, *withheld], findings=[f"Nothing is measured, because {_NO_STEP}."])
+        withheld = [_withhold(name, _NO_STEP) for name in _VALUE_TEMPLATES if name != "steps"]
+        return Measurements([step_count, *withheld], findings=[f"Nothing is measured, because {_NO_STEP}."])
     if any(bout.is_merged.any() for bout in walk.bouts):
-        values = [_withhold(name, _MERGED) for name in ("steps", *_TIMES)]
+        values = [_withhold(name, _MERGED_STEPS) for name in ("steps", *_TEMPORAL_PARAMETERS)]
     elif is_timed:
-        values = [count, *_measure_times(walk)]
+        values = [step_count, *_measure_times(walk)]
     else:
-        values = [count, *(_withhold(name, _NO_RATE) for name in _TIMES)]
+        values = [step_count, *(_withhold(name, _NO_RATE) for name in _TEMPORAL_PARAMETERS)]
     values += [*_measure_trunk(walk), *_measure_knees(walk), Value("stops", len(walk.stops_s))]
-    clock = Clock(walk.times_s, frames, is_timed)
+    clock = FrameTimes(walk.times_s, frames, is_timed)
     findings = [f"The person stops {clock.describe(stop_s)}." for stop_s in walk.stops_s]
     for before, after in itertools.pairwise(walk.bouts):
         between_s = before.strikes_s[-1], after.strikes_s[0]
         if Activity.UNSEEN in itertools.compress(walk.activities, select_frames(walk, between_s)):
             findings.append(f"The person is hidden {clock.describe(between_s)}, and no step counts there.")
-    if not all(bout.knows_sides or bout.is_merged.any() for bout in walk.bouts):
+    if not all(bout.has_known_sides or bout.is_merged.any() for bout in walk.bouts):
         findings.append("Where the legs cannot be told apart, no step counts for a side.")
     return Measurements(values, list(_list_steps(walk, clock)), findings)
 
 
-def _list_steps(walk: Walk, clock: Clock) -> Iterator[Step]:
-    for number, bout in enumerate(walk.bouts, 1):
+def _list_steps(walk: Walk, clock: FrameTimes) -> Iterator[Step]:
+    """Yield one row of the table of steps for each step that is not a merged pair."""
+    for bout_number, bout in enumerate(walk.bouts, 1):
         steps = zip(bout.sides[1:], itertools.pairwise(bout.strikes_s.round(3).tolist()), strict=True)
         for side, strikes_s in itertools.compress(steps, ~bout.is_merged):
             start_frame, end_frame = clock.find_frames(strikes_s)
             yield Step(
-                label=SIDES[side] if bout.knows_sides else "unknown",
+                label=SIDES[side] if bout.has_known_sides else "unknown",
                 start_frame=start_frame,
                 end_frame=end_frame,
-                bout=number,
+                bout=bout_number,
                 start_s=strikes_s[0] if clock.is_timed else None,
                 end_s=strikes_s[1] if clock.is_timed else None,
                 duration_s=round(strikes_s[1] - strikes_s[0], 3) if clock.is_timed else None,
             )
 
 
-def _give(name: str, value: float) -> Value:
-    return replace(_BLANKS[name], value=round(float(value), 3))
+def _make_value(name: str, value: float) -> Value:
+    return replace(_VALUE_TEMPLATES[name], value=round(float(value), 3))
 
 
 def _withhold(name: str, reason: str) -> Value:
-    return replace(_BLANKS[name], withheld=reason)
+    return replace(_VALUE_TEMPLATES[name], withheld=reason)
 
 
 def _add_spread(mean: Value, samples: Sequence[float], noun: str) -> list[Value]:
     """Return a mean with the standard deviation and the number of its samples, which also get columns."""
-    parts = [mean.remark, counted(len(samples), noun)]
-    more = [Value(f"{mean.name}_count", len(samples))]
+    annotations = [mean.remark, counted(len(samples), noun)]
+    extra_values = [Value(f"{mean.name}_count", len(samples))]
     if len(samples) > 1:
         deviation = round(float(np.std(samples, ddof=1)), 3)
-        parts.insert(1, f"SD {deviation:.{max(1, mean.decimals)}f}")
-        more.append(Value(f"{mean.name}_sd", deviation, mean.unit))
-    return [replace(mean, remark=f"({', '.join(filter(None, parts))})"), *more]
+        annotations.insert(1, f"SD {deviation:.{max(1, mean.decimals)}f}")
+        extra_values.append(Value(f"{mean.name}_sd", deviation, mean.unit))
+    return [replace(mean, remark=f"({', '.join(filter(None, annotations))})"), *extra_values]
 
 
 def _measure_times(walk: Walk) -> Iterator[Value]:
+    """Yield the cadence, and the mean, asymmetry and coefficient of variation of the step times."""
     yield from _measure_cadence(walk)
-    bouts = [bout for bout in walk.bouts if bout.knows_sides]
+    bouts = [bout for bout in walk.bouts if bout.has_known_sides]
     times_s = {
-        side: [time_s for bout in bouts for time_s in np.diff(bout.strikes_s)[bout.sides[1:] == number]]
-        for number, side in enumerate(SIDES)
+        side: [time_s for bout in bouts for time_s in np.diff(bout.strikes_s)[bout.sides[1:] == side_index]]
+        for side_index, side in enumerate(SIDES)
     }
-    unseen = "not both sides show a whole step" if bouts else _NO_SIDES
-    for side, own in times_s.items():
+    missing_reason = "not both sides show a whole step" if bouts else _NO_SIDES
+    for side, side_times_s in times_s.items():
         name = f"step_time_{side}"
-        yield from _add_spread(_give(name, np.mean(own)), own, "step") if own else [_withhold(name, unseen)]
-    if all(times_s.values()):
-        means = [np.mean(own) for own in times_s.values()]
-        yield _give("step_time_asymmetry", 100 * np.ptp(means) / np.mean(means))
-    else:
-        yield _withhold("step_time_asymmetry", unseen)
-    for side, own in times_s.items():
-        if len(own) >= _FEWEST_FOR_VARIATION:
-            yield _give(f"step_time_variation_{side}", 100 * np.std(own, ddof=1) / np.mean(own))
+        if side_times_s:
+            yield from _add_spread(_make_value(name, np.mean(side_times_s)), side_times_s, "step")
         else:
-            too_few = f"it needs {_FEWEST_FOR_VARIATION} steps of a side"
+            yield _withhold(name, missing_reason)
+    if all(times_s.values()):
+        means = [np.mean(side_times_s) for side_times_s in times_s.values()]
+        yield _make_value("step_time_asymmetry", 100 * np.ptp(means) / np.mean(means))
+    else:
+        yield _withhold("step_time_asymmetry", missing_reason)
+    for side, side_times_s in times_s.items():
+        if len(side_times_s) >= _MIN_STEPS_FOR_VARIATION:
+            yield _make_value(f"step_time_variation_{side}", 100 * np.std(side_times_s, ddof=1) / np.mean(side_times_s))
+        else:
+            too_few = f"it needs {_MIN_STEPS_FOR_VARIATION} steps of a side"
             yield _withhold(f"step_time_variation_{side}", too_few if bouts else _NO_SIDES)
 
 
 def _measure_cadence(walk: Walk) -> list[Value]:
-    if walk.steps < FEWEST_STEPS:
-        return [_withhold("cadence", f"it needs {FEWEST_STEPS} steps")]
+    """Return the cadence in steps per minute, with its spread over the strides. A stride is two steps."""
+    if walk.steps < MIN_WALK_STEPS:
+        return [_withhold("cadence", f"it needs {MIN_WALK_STEPS} steps")]
     minutes = sum((len(bout.strikes_s) - 1) / bout.cadence for bout in walk.bouts)
     strides_s = np.concatenate([bout.strikes_s[2:] - bout.strikes_s[:-2] for bout in walk.bouts])
-    cadence = _give("cadence", walk.steps / minutes)
+    cadence = _make_value("cadence", walk.steps / minutes)
     return _add_spread(cadence, (120 / strides_s).tolist(), "stride") if len(strides_s) else [cadence]
 
 
 def _measure_trunk(walk: Walk) -> Iterator[Value]:
+    """Yield the trunk's forward lean, from lateral views, and its sideways sway, from frontal views."""
     if bouts := [bout for bout in walk.bouts if bout.is_lateral]:
         leans_deg = measure_lean(walk)
-        steps = (select_frames(walk, each) for bout in bouts for each in itertools.pairwise(bout.strikes_s))
-        of_steps = [float(np.nanmean(leans_deg[step])) for step in steps if not np.isnan(leans_deg[step]).all()]
-        lean = _give("trunk_lean", float(np.nanmean(leans_deg)))
+        steps = (select_frames(walk, strikes_s) for bout in bouts for strikes_s in itertools.pairwise(bout.strikes_s))
+        step_leans_deg = [float(np.nanmean(leans_deg[step])) for step in steps if not np.isnan(leans_deg[step]).all()]
+        lean = _make_value("trunk_lean", float(np.nanmean(leans_deg)))
         slopes = [bout.slope_deg for bout in bouts]
-        caveats = [_UNPROVEN]
-        if (steepest := max(map(abs, filter(None, slopes)), default=0)) >= 2:
-            caveats.append(f"The path slopes by {steepest:.0f}°. The lean is corrected for it, as for a tilted camera.")
+        caveats = [_UNVALIDATED_WARNING]
+        steepest_deg = max((abs(slope) for slope in slopes if slope), default=0)
+        if steepest_deg >= 2:
+            caveats.append(
+                f"The path slopes by {steepest_deg:.0f}°. The lean is corrected for it, as for a tilted camera."
+            )
         direction = "forward" if lean.value >= 0 else "backward"
-        lean = replace(lean, remark=direction, caution=_MAY_BE_TILTED if None in slopes else "", caveats=caveats)
-        yield from _add_spread(lean, of_steps, "step")
+        lean = replace(lean, remark=direction, caution=_CAMERA_TILT_WARNING if None in slopes else "", caveats=caveats)
+        yield from _add_spread(lean, step_leans_deg, "step")
     else:
         yield _withhold("trunk_lean", _NO_SIDE_VIEW)
-    unseen = "no whole stride is seen from the front or from behind"
+    missing_reason = "no whole stride is seen from the front or from behind"
     frontal = [bout for bout in walk.bouts if bout.is_frontal]
-    yield from _give_range("trunk_sway", walk, measure_tilt(walk), frontal, unseen)
+    yield from _measure_range_value("trunk_sway", walk, measure_tilt(walk), frontal, missing_reason)
 
 
 def _measure_knees(walk: Walk) -> Iterator[Value]:
+    """Yield each knee's range of motion, from lateral views."""
     lateral = [bout for bout in walk.bouts if bout.is_lateral]
-    for number, side in enumerate(SIDES):
-        clear = _list_clear_bouts(walk, number)
-        if clear:
+    for side_index, side in enumerate(SIDES):
+        visible_bouts = _list_visible_knee_bouts(walk, side_index)
+        if visible_bouts:
             reason = f"the {side} knee is not seen for a whole stride"
-        elif any(bout.knows_sides for bout in lateral):
+        elif any(bout.has_known_sides for bout in lateral):
             reason = f"the {side} knee is too often hidden"
         else:
             reason = _NO_SIDES if lateral else _NO_SIDE_VIEW
-        yield from _give_range(f"knee_range_{side}", walk, measure_bend(walk)[:, number], clear, reason)
+        yield from _measure_range_value(
+            f"knee_range_{side}", walk, measure_bend(walk)[:, side_index], visible_bouts, reason
+        )
 
 
-def _give_range(name: str, walk: Walk, angles_deg: Array, bouts: Sequence[Bout], reason: str) -> list[Value]:
+def _measure_range_value(name: str, walk: Walk, angles_deg: Array, bouts: Sequence[Bout], reason: str) -> list[Value]:
     """Return the range of an angle in the mean stride, or withhold it for this reason if there is no stride."""
-    range_deg, of_strides = measure_range(walk, angles_deg, bouts)
-    if not of_strides:
+    range_deg, stride_ranges_deg = measure_range(walk, angles_deg, bouts)
+    if not stride_ranges_deg:
         return [_withhold(name, reason)]
-    return _add_spread(replace(_give(name, range_deg), caveats=[_UNPROVEN]), of_strides, "stride")
+    return _add_spread(
+        replace(_make_value(name, range_deg), caveats=[_UNVALIDATED_WARNING]), stride_ranges_deg, "stride"
+    )
 
 
 def trace_angles(walk: Walk) -> dict[str, dict[str, Array]]:
-    """Return, by the label of an axis and by name, an angle in each frame; NaN where it cannot be measured."""
+    """Return the angle curves to plot, by axis label and by name. They are NaN where an angle cannot be measured."""
     frontal = [select_frames(walk, bout.strikes_s) for bout in walk.bouts if bout.is_frontal]
     flexions_deg = np.full((len(SIDES), len(walk.times_s)), np.nan)
-    for number, own in enumerate(flexions_deg):
-        for bout in _list_clear_bouts(walk, number):
+    for side_index in range(len(SIDES)):
+        for bout in _list_visible_knee_bouts(walk, side_index):
             frames = select_frames(walk, bout.strikes_s)
-            own[frames] = np.sign(bout.heading_deg) * measure_bend(walk)[frames, number]
+            flexions_deg[side_index, frames] = np.sign(bout.heading_deg) * measure_bend(walk)[frames, side_index]
     curves = {
         "lean (°), backward below 0": {"trunk": measure_lean(walk)},
         "sideways tilt (°)": {"trunk": np.where(np.any(frontal, axis=0), measure_tilt(walk), np.nan)},
         "knee flexion (°)": dict(zip(SIDES, flexions_deg, strict=True)),
     }
-    known = {axis: {name: own[name] for name in own if not np.isnan(own[name]).all()} for axis, own in curves.items()}
-    return {axis: own for axis, own in known.items() if own}
+    measured_curves = {}
+    for axis, axis_curves in curves.items():
+        nonempty_curves = {name: curve for name, curve in axis_curves.items() if not np.isnan(curve).all()}
+        if nonempty_curves:
+            measured_curves[axis] = nonempty_curves
+    return measured_curves
 
 
-def _list_clear_bouts(walk: Walk, side: int) -> list[Bout]:
-    """Return the bouts in which one knee is well seen from the side."""
+def _list_visible_knee_bouts(walk: Walk, side: int) -> list[Bout]:
+    """Return the lateral bouts in which the knee of one side is clearly visible."""
     visibility = walk.visibility[:, KNEES][:, side]
-    bouts = (bout for bout in walk.bouts if bout.is_lateral and bout.knows_sides)
-    return [bout for bout in bouts if np.nanmean(visibility[select_frames(walk, bout.strikes_s)]) >= _CLEAR]
+    bouts = (bout for bout in walk.bouts if bout.is_lateral and bout.has_known_sides)
+    return [
+        bout for bout in bouts if np.nanmean(visibility[select_frames(walk, bout.strikes_s)]) >= _MIN_KNEE_VISIBILITY
+    ]
