@@ -258,8 +258,8 @@ class _GaitSignals:
         slope_deg = _measure_slope(self.hip_path[is_inside], self.heights[is_inside])
         cadence = _fit_cadence(self.times_s, abs(lead), strikes_s)
         is_merged = self._find_merged_steps(strikes, lead)
-        knows_sides = max(agreement, 1 - agreement) >= _MIN_SIDE_AGREEMENT and not is_merged.any()
-        return Bout(strikes_s, sides, cadence, knows_sides, is_merged, heading_deg, slope_deg)
+        has_known_sides = max(agreement, 1 - agreement) >= _MIN_SIDE_AGREEMENT and not is_merged.any()
+        return Bout(strikes_s, sides, cadence, has_known_sides, is_merged, heading_deg, slope_deg)
 
     def _compute_expected_lead(self, strikes_s: Array, lead: Array) -> Array:
         """Return a wave that is 1 at the first heel strike, -1 at the second and so on, and 0 outside the bout.
