@@ -371,7 +371,7 @@ def test_an_early_end_has_a_reason_and_a_punctual_run_no_note(monkeypatch):
 @pytest.mark.parametrize("past", [None, Mock()])
 def test_the_pace_of_a_resumed_fold_is_not_judged(past):
     composed = compose(plugins.registry(), "unet", None, plan=Plan(timings={"expected": {"budget_s": 1, "run_s": 1}}))
-    start = Mock(composed=composed, past=past)
+    start = Mock(resolved=composed, resume_state=past)
     assert (pace.watch_pace(start, print) is not None) == (past is None)
 
 
