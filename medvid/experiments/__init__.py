@@ -1,1 +1,1 @@
-"""What takes several runs: cross-validation and comparison."""
+"""Experiments that consist of several training runs: cross-validation and model comparison."""

@@ -1,7 +1,7 @@
-"""Continue a series of runs in a folder that already holds some of them.
+"""Resume a series of runs (folds or seeds) in a folder that already holds some of them.
 
-The stored runs are joined with new ones, so they must have the same settings, weights and data. Three things may have
-changed in between: where the files are, the defaults of medvid, and how the runs are scored.
+The results of stored and new runs are pooled, so all must have the same settings, weights and data. Three things may
+have changed in between: the paths of files, the defaults of medvid, and the evaluation settings.
 """
 
 from collections.abc import Callable, Mapping, Sequence, Set
@@ -24,130 +24,130 @@ from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 
 _MACHINE_KEYS = ("dataset.root", "split.file", "cache", "train.cache_gb", "train.workers")
-"""Settings that change no result: where files are, how much room they may take, and how many processes read them."""
+"""Settings that do not affect results: paths, the size of the cache, and the number of data loading workers."""
 
 
 def restore_original_defaults(
-    configs: Mapping[Path, ResolvedConfig], say: Callable[[str], None]
+    configs: Mapping[Path, ResolvedConfig], log: Callable[[str], None]
 ) -> dict[Path, ResolvedConfig]:
-    """Give all runs of a model the defaults under which the first of them began.
+    """Give all runs of a model the defaults that were in force when the first of them started.
 
     Args:
-        configs: for each run directory, what the command asks for today.
-        say: shows which settings are kept.
+        configs: for each run directory, the config of the current command.
+        log: receives a note on the settings that are kept.
 
     Raises:
-        ConfigError: a setting differs that the user has given, then or now.
+        ConfigError: a setting differs that the user has set explicitly, then or now.
     """
     first_run = next((directory for directory in configs if StoredRun(directory).is_run), None)
     if first_run is None:
         return dict(configs)
-    configs = {directory: replace(composed, joins_earlier_runs=True) for directory, composed in configs.items()}
+    configs = {directory: replace(resolved, joins_earlier_runs=True) for directory, resolved in configs.items()}
     stored = read_settings(first_run)
     stored_origins = read_origins(StoredRun(first_run).record)
     current = configs[first_run].settings
     current_origins = configs[first_run].origins
-    given_keys = {
+    explicit_keys = {
         key
         for key in current
         if not (stored_origins.get(key, DEFAULT).is_automatic and current_origins.get(key, DEFAULT).is_automatic)
     }
-    ignored_keys = _list_ignored_keys(first_run, configs[first_run]) | given_keys.intersection(SCORING_KEYS)
+    ignored_keys = _list_ignored_keys(first_run, configs[first_run]) | explicit_keys.intersection(SCORING_KEYS)
     changed_keys = sorted(key for key in current.keys() - ignored_keys if stored.get(key) != current[key])
-    # Earlier releases have kept the heads that the loss does not train.
-    given_keys -= {key for key, origin in current_origins.items() if origin.giver is Giver.UNTRAINED_HEAD}
+    # Earlier releases kept the output heads that the loss does not train, so this difference is not the user's.
+    explicit_keys -= {key for key, origin in current_origins.items() if origin.giver is Giver.UNTRAINED_HEAD}
     if not changed_keys:
         return dict(configs)
 
     stored_first = sorted(changed_keys, key=lambda key: key not in stored)  # a stored value makes the better message
-    check_result(first_run, Inputs(settings={key: current[key] for key in stored_first if key in given_keys}))
+    check_result(first_run, Inputs(settings={key: current[key] for key in stored_first if key in explicit_keys}))
     if "metrics" in changed_keys and stored["metrics"][: len(current["metrics"])] == current["metrics"]:
-        changed_keys.remove("metrics")  # the others are those of other rows
+        changed_keys.remove("metrics")  # the additional stored metrics were added for other rows of a comparison
     if changed_keys:
-        kept = few([f"{key}={stored[key]}" for key in changed_keys if key in stored])
-        say(f"note     defaults have changed since {first_run} began, and its settings are kept: {kept}")
+        kept_settings = few([f"{key}={stored[key]}" for key in changed_keys if key in stored])
+        log(f"note     defaults have changed since {first_run} began, and its settings are kept: {kept_settings}")
 
-    def restore(composed: ResolvedConfig) -> ResolvedConfig:
-        """Start from the first run's settings, and keep what sets this run apart from it, such as its fold."""
-        settings = composed.settings
+    def restore(resolved: ResolvedConfig) -> ResolvedConfig:
+        """Return the first run's stored config, with the settings that are specific to this run, such as its fold."""
+        settings = resolved.settings
         overrides = {key: value for key, value in settings.items() if key in ignored_keys or value != current.get(key)}
-        restored = _compose_stored(first_run, overrides)
+        restored = _resolve_stored_config(first_run, overrides)
         restored_origins = {key: stored_origins.get(key, DEFAULT) for key in restored.origins}
-        restored_origins |= {key: composed.origins[key] for key in overrides if key in restored.origins}
-        return replace(restored, origins=restored_origins, weights=composed.weights, joins_earlier_runs=True)
+        restored_origins |= {key: resolved.origins[key] for key in overrides if key in restored.origins}
+        return replace(restored, origins=restored_origins, weights=resolved.weights, joins_earlier_runs=True)
 
-    return {directory: restore(composed) for directory, composed in configs.items()}
+    return {directory: restore(resolved) for directory, resolved in configs.items()}
 
 
 def add_metrics(configs: Mapping[Path, ResolvedConfig], names: Sequence[str]) -> dict[Path, ResolvedConfig]:
-    """Return the settings of some runs with further metrics after their own."""
+    """Return the configs with further metrics appended to their lists of metrics."""
     return {
-        directory: replace(composed, config=replace(composed.config, metrics=(*composed.config.metrics, *names)))
-        for directory, composed in configs.items()
+        directory: replace(resolved, config=replace(resolved.config, metrics=(*resolved.config.metrics, *names)))
+        for directory, resolved in configs.items()
     }
 
 
-def compose_for_resuming(directory: Path, composed: ResolvedConfig) -> ResolvedConfig:
-    """Return the settings of a stored run, with the locations, workers, precision and scoring of today's command.
+def compose_for_resuming(directory: Path, resolved: ResolvedConfig) -> ResolvedConfig:
+    """Return the config of a stored run, with the paths, workers, precision and evaluation of the current command.
 
-    Until its training has ended, a run is validated as it began, or its values could not be compared.
+    An unfinished run keeps its validation settings, or its validation scores would not be comparable across epochs.
     """
     run = StoredRun(directory)
-    settings = composed.settings
-    scoring_keys = [key for key in list_changed_scoring(run, composed) if run.finished or key not in VALIDATION_KEYS]
-    keys = (*_MACHINE_KEYS, *_list_float32_overrides(directory, composed), *scoring_keys)
-    resumed = _compose_stored(directory, {key: settings[key] for key in keys})
-    return replace(resumed, origins=resumed.origins | {key: composed.origins[key] for key in scoring_keys})
+    settings = resolved.settings
+    scoring_keys = [key for key in list_changed_scoring(run, resolved) if run.finished or key not in VALIDATION_KEYS]
+    keys = (*_MACHINE_KEYS, *_list_float32_overrides(directory, resolved), *scoring_keys)
+    resumed = _resolve_stored_config(directory, {key: settings[key] for key in keys})
+    return replace(resumed, origins=resumed.origins | {key: resolved.origins[key] for key in scoring_keys})
 
 
-def _compose_stored(directory: Path, overrides: Mapping[str, Any]) -> ResolvedConfig:
-    """Return the settings of a run with some overrides. Settings that are newer than the run have no effect."""
+def _resolve_stored_config(directory: Path, overrides: Mapping[str, Any]) -> ResolvedConfig:
+    """Return a run's stored config with overrides. Settings added to medvid since then keep their earlier behaviour."""
     file = directory / StoredRun.CONFIG
-    written = read_config_file(file)
-    newer = {key: value for key, value in read_settings(directory).items() if key not in written}
-    words = [as_word(key, value) for key, value in (*newer.items(), *overrides.items())]
-    return compose(registry(), overrides=words, config_file=file, is_resumed=True)
+    stored_settings = read_config_file(file)
+    newer_settings = {key: value for key, value in read_settings(directory).items() if key not in stored_settings}
+    arguments = [as_word(key, value) for key, value in (*newer_settings.items(), *overrides.items())]
+    return compose(registry(), overrides=arguments, config_file=file, is_resumed=True)
 
 
-def _list_ignored_keys(directory: Path, composed: ResolvedConfig) -> set[str]:
+def _list_ignored_keys(directory: Path, resolved: ResolvedConfig) -> set[str]:
     """Return the settings in which the command may differ from a stored run."""
-    # Runs of earlier releases were never asked this. If the answer changes their split, they are refused for that.
-    unanswered = [SAME_IDS] if read_settings(directory).get(SAME_IDS) is None else []
-    overridden = _list_float32_overrides(directory, composed)
-    return {*_MACHINE_KEYS, "train.trackers", *unanswered, *overridden, *_list_imported_keys(directory, composed)}
+    # Runs of earlier releases lack this setting. If its value changes their split, the check of the split rejects them.
+    unset_keys = [SAME_IDS] if read_settings(directory).get(SAME_IDS) is None else []
+    overridden = _list_float32_overrides(directory, resolved)
+    return {*_MACHINE_KEYS, "train.trackers", *unset_keys, *overridden, *_list_imported_keys(directory, resolved)}
 
 
-def _list_imported_keys(directory: Path, composed: ResolvedConfig) -> list[str]:
-    """Return the keys of a normalisation that a run got as its weights were loaded. These are compared themselves."""
+def _list_imported_keys(directory: Path, resolved: ResolvedConfig) -> list[str]:
+    """Return the normalisation keys that a run took from its initial weights. The weights are compared instead."""
     origins = read_origins(StoredRun(directory).record)
-    unset = [key for key in ("clip.mean", "clip.std") if composed.origins.get(key, DEFAULT) == DEFAULT]
+    unset = [key for key in ("clip.mean", "clip.std") if resolved.origins.get(key, DEFAULT) == DEFAULT]
     return [key for key in unset if origins.get(key, DEFAULT).giver is Giver.WEIGHTS]
 
 
-def _list_float32_overrides(directory: Path, composed: ResolvedConfig) -> list[str]:
-    """Return the keys with which the user turns off the bfloat16 of a run's plan, as on a processor without it."""
+def _list_float32_overrides(directory: Path, resolved: ResolvedConfig) -> list[str]:
+    """Return the keys with which the user turns off the bfloat16 that a run's plan chose, as on a CPU without it."""
     origins = read_origins(StoredRun(directory).record)
     return [
-        key for key in PRECISIONS if composed.settings[key] == "no" and origins.get(key, DEFAULT).giver is Giver.PLAN
+        key for key in PRECISIONS if resolved.settings[key] == "no" and origins.get(key, DEFAULT).giver is Giver.PLAN
     ]
 
 
 def list_inputs(
     directory: Path,
-    composed: ResolvedConfig,
-    settled: PlanAndWeights,
+    resolved: ResolvedConfig,
+    plan_and_weights: PlanAndWeights,
     data: CurrentData,
     splits: Mapping[str, Set[str]],
 ) -> Inputs:
-    """Return all that the run of a series in this folder must agree with; ``splits`` are its case ids by split."""
+    """Return the inputs that a stored run must match to be reused; ``splits`` are the expected case ids by split."""
     keys: Set[str] = set()
     if StoredRun(directory).is_run:
-        free_keys = _list_ignored_keys(directory, composed).union(SCORING_KEYS)
-        keys = read_settings(directory).keys() & composed.settings.keys() - free_keys
+        free_keys = _list_ignored_keys(directory, resolved).union(SCORING_KEYS)
+        keys = read_settings(directory).keys() & resolved.settings.keys() - free_keys
     return Inputs(
-        settings={key: composed.settings[key] for key in sorted(keys)},
-        initial_weights=settled.begun_from() or {},
-        composed=composed,
+        settings={key: resolved.settings[key] for key in sorted(keys)},
+        initial_weights=plan_and_weights.begun_from() or {},
+        composed=resolved,
         data=data,
         splits=splits,
     )

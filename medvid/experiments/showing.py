@@ -1,4 +1,4 @@
-"""What the pages and the console of a cross-validation and of a comparison have in common."""
+"""Notes, console output and interval plots that the reports of cross-validations and comparisons share."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -13,31 +13,35 @@ from medvid.reports.result_tables import name_with_arrow
 from medvid.system.progress import Progress
 from medvid_core.remarks import Remark
 
-MOST_PLOTS = 6
+MAX_PLOTS = 6
 """Number of metrics that are drawn; the tables contain all of them."""
 
-MOST_CAUTIONS = 6
-"""Number of cautions on the console; the page has all of them."""
+MAX_CONSOLE_WARNINGS = 6
+"""Number of warnings on the console; the page has all of them."""
 
 
-def say_once(texts: Mapping[str, Iterable[str]], everyone: str) -> list[str]:
-    """Return a sentence for each set of rows, with the texts that hold for just these: ``a and b: this; that.``
+def merge_row_notes(texts: Mapping[str, Iterable[str]], all_rows_label: str) -> list[str]:
+    """Merge the notes of several rows, so that a note that applies to more than one of them appears only once.
+
+    Returns one sentence for each set of rows, such as ``a and b: first note; second note.``
 
     Args:
-        texts: by the name of each row.
-        everyone: stands for the names of all rows, such as ``All folds``.
+        texts: the notes, by the name of each row.
+        all_rows_label: replaces the list of names if a note applies to every row, such as ``All folds``.
     """
     by_rows: dict[tuple[str, ...], list[str]] = {}
     for remark in merge_remarks(texts.items()):
         by_rows.setdefault(remark.cases, []).append(remark.text.removesuffix("."))
-    return [
-        f"{everyone if len(rows) == len(texts) > 1 else joined(rows)}: {'; '.join(shared)}."
-        for rows, shared in by_rows.items()
-    ]
+    sentences = []
+    for rows, notes in by_rows.items():
+        applies_to_all = len(texts) > 1 and len(rows) == len(texts)
+        subject = all_rows_label if applies_to_all else joined(rows)
+        sentences.append(f"{subject}: {'; '.join(notes)}.")
+    return sentences
 
 
 def describe_data(run: FinishedRun) -> dict[str, Any]:
-    """Return what ``cv.json`` and ``comparison.json`` say of the data on which a run was scored."""
+    """Return the description of a run's test data that ``cv.json`` and ``comparison.json`` store."""
     return {
         "name": run.data.get("name"),
         "synthetic": run.data.get("synthetic", False),
@@ -53,22 +57,22 @@ def say_table(progress: Progress, table: Table) -> None:
     progress.say(f"\n{text}\n", stdout=True)
 
 
-def say_cautions(progress: Progress, remarks: Sequence[Remark]) -> None:
-    """Show the first few of the remarks that need the user's attention."""
-    cautions = [remark for remark in remarks if remark.needs_action]
-    for caution in cautions[:MOST_CAUTIONS]:
-        progress.say(f"caution  {caution}")
-    if len(cautions) > MOST_CAUTIONS:
-        progress.say(f"caution  the page has {len(cautions) - MOST_CAUTIONS} more")
+def log_warnings(progress: Progress, remarks: Sequence[Remark]) -> None:
+    """Log the first few warnings, which are the remarks that need the user's attention."""
+    warnings = [remark for remark in remarks if remark.needs_action]
+    for warning in warnings[:MAX_CONSOLE_WARNINGS]:
+        progress.say(f"caution  {warning}")
+    if len(warnings) > MAX_CONSOLE_WARNINGS:
+        progress.say(f"caution  the page has {len(warnings) - MAX_CONSOLE_WARNINGS} more")
 
 
 def plot_intervals(results: Results[Row], rows: Sequence[Row], colours: Sequence[str]) -> list[str]:
-    """Return a picture for each of the first metrics, with the value and the interval of each of the rows.
+    """Return an SVG forest plot for each of the first metrics, with the value and confidence interval of each row.
 
-    Strokes mark the seeds, and a dotted line the constant prediction.
+    Short vertical lines mark the seeds, and a dotted line the constant baseline.
     """
     names = [name for name in results.main if any(row[name].is_defined for row in rows)]
-    return [_plot_metric(results, name, rows, colours) for name in names[:MOST_PLOTS]]
+    return [_plot_metric(results, name, rows, colours) for name in names[:MAX_PLOTS]]
 
 
 def _plot_metric(results: Results[Row], name: str, rows: Sequence[Row], colours: Sequence[str]) -> str:
@@ -76,12 +80,12 @@ def _plot_metric(results: Results[Row], name: str, rows: Sequence[Row], colours:
     row_height = max(0.35, *(0.19 * len(label.splitlines()) for label in labels))
 
     def draw(axes: Axes) -> None:
-        for place, (row, colour) in enumerate(zip(rows, colours, strict=True)):
+        for row_index, (row, colour) in enumerate(zip(rows, colours, strict=True)):
             value = row[name]
-            axes.plot([value.low, value.high], [place, place], color=colour)
-            axes.plot([value.value], [place], "o", ms=7, color=colour)
+            axes.plot([value.low, value.high], [row_index, row_index], color=colour)
+            axes.plot([value.value], [row_index], "o", ms=7, color=colour)
             if len(value.of_seeds) > 1:
-                axes.plot(value.of_seeds, [place] * len(value.of_seeds), "|", ms=9, color=INK)
+                axes.plot(value.of_seeds, [row_index] * len(value.of_seeds), "|", ms=9, color=INK)
         constant = results.baselines.get("constant")
         if constant and constant[name].is_defined:
             axes.axvline(constant[name].value, color=INK, linewidth=1, linestyle=":")

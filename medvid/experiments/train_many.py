@@ -1,4 +1,4 @@
-"""Train the runs of a series, such as several models with several seeds, and resume where that was stopped."""
+"""Train a series of runs, such as several models with several seeds, and resume it after an interruption."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -28,63 +28,78 @@ from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import MetricSpec, ModelSpec, OutputSpec
 
-Say = Callable[[str], None]
+LogFunction = Callable[[str], None]
 CheckModel = Callable[[ModelInfo, ResolvedConfig], object]
+"""Receives a model's description and its config before training, and raises an error if it cannot be used."""
 
 
 @dataclass(frozen=True)
 class Contender:
-    """A row of a comparison as it is trained: its name, its model, all its ``key=value`` words, and its start."""
+    """A row of a comparison, ready to be trained.
+
+    Attributes:
+        name: the name of the row.
+        model: the name of its model.
+        settings: all its ``key=value`` overrides.
+        plan_and_weights: its training plan and initial weights.
+    """
 
     name: str
     model: str
     settings: Sequence[str]
-    settled: PlanAndWeights = field(default_factory=PlanAndWeights)
+    plan_and_weights: PlanAndWeights = field(default_factory=PlanAndWeights)
 
     @property
     def is_derived(self) -> bool:
-        """Whether its model is derived. Such rows are trained first, so that a fault in a change shows at once."""
+        """Whether its model is derived from another. Such rows are trained first, so that their bugs show at once."""
         return bool(registry().get(ModelSpec, self.model).base)
 
 
 def train_or_resume(
-    directory: Path, composed: ResolvedConfig, settled: PlanAndWeights, name: str, say: Say, scores_hold: bool = True
+    directory: Path,
+    resolved: ResolvedConfig,
+    plan_and_weights: PlanAndWeights,
+    name: str,
+    log: LogFunction,
+    has_valid_scores: bool = True,
 ) -> None:
-    """Train a run, resume it if it was stopped, or keep it if it has finished. Lines of progress give its ``name``.
+    """Train a run, resume it if it was stopped, or keep it if it has finished. ``name`` is used in the log.
 
-    Unless its ``scores_hold`` (see `check_result`), a finished run is scored again.
+    A finished run is evaluated again if ``has_valid_scores`` (the result of `check_result`) is false.
 
     Raises:
         StoppedError: the user, or a scheduler, stopped it.
     """
     try:
         if not StoredRun(directory).is_run:
-            say(f"training run {name}")
-            train_settled(composed, PlanAndWeights(settled.weights, settled.source), out=directory)
+            log(f"training run {name}")
+            train_settled(resolved, PlanAndWeights(plan_and_weights.weights, plan_and_weights.source), out=directory)
             return
         if not StoredRun(directory).finished:
-            say(f"resuming run {name}")
-            train_settled(compose_for_resuming(directory, composed), PlanAndWeights(), resume=directory)
-            scores_hold = not list_changed_scoring(StoredRun(directory), composed)
-        elif scores_hold:
-            say(f"kept     run {name}: {directory}")
-        if not scores_hold:
-            changed = ", ".join(list_changed_scoring(StoredRun(directory), composed))
+            log(f"resuming run {name}")
+            train_settled(compose_for_resuming(directory, resolved), PlanAndWeights(), resume=directory)
+            has_valid_scores = not list_changed_scoring(StoredRun(directory), resolved)
+        elif has_valid_scores:
+            log(f"kept     run {name}: {directory}")
+        if not has_valid_scores:
+            changed = ", ".join(list_changed_scoring(StoredRun(directory), resolved))
             cause = f"with other {changed}" if changed else "as a metric or the annotation of a test case has changed"
-            say(f"scoring  run {name} again, {cause}")
-            score_again(directory, compose_for_resuming(directory, composed))
+            log(f"scoring  run {name} again, {cause}")
+            score_again(directory, compose_for_resuming(directory, resolved))
     except StoppedError as error:
         advice = "Resume with the same command: what is finished is kept."
         raise StoppedError(f"Stopped in {directory}. {advice}") from error
 
 
-def say_reused(scores_hold: Mapping[Path, bool], say: Say) -> None:
-    """Say how many runs of a series are not trained again, given `check_result` of each."""
-    finished = [directory for directory in scores_hold if StoredRun(directory).is_run and StoredRun(directory).finished]
+def log_reused_runs(has_valid_scores: Mapping[Path, bool], log: LogFunction) -> None:
+    """Log how many runs of a series have already finished, given the result of `check_result` for each folder."""
+    finished = [
+        directory for directory in has_valid_scores if StoredRun(directory).is_run and StoredRun(directory).finished
+    ]
     if finished:
-        stale = sum(not scores_hold[directory] for directory in finished)
-        scored_again = f", and scoring {stale} of them again" if stale else ""
-        say(f"reusing  {len(finished)} of {counted(len(scores_hold), 'run')}, trained earlier{scored_again}")
+        num_stale = sum(not has_valid_scores[directory] for directory in finished)
+        scored_again = f", and scoring {num_stale} of them again" if num_stale else ""
+        log(f"reusing  {len(finished)} of {counted(len(has_valid_scores), 'run')}, trained earlier{scored_again}")
 
 
 def train_rows(
@@ -92,44 +107,52 @@ def train_rows(
     data: str | None,
     seeds: int,
     out: Path,
-    say: Say,
-    check_model: CheckModel = lambda info, composed: None,
+    log: LogFunction,
+    check_model: CheckModel = lambda info, resolved: None,
 ) -> dict[str, list[Path]]:
     """Train every row with every seed on one split, into ``out/<row>/seed<k>``; return the runs by the row's name.
 
-    Anything that must be refused is refused before the first run starts.
+    All checks are made before the first run starts.
 
     Args:
         rows: what to train.
         data: a data set's name or a path; None for the phantom of the first model's recipe.
         seeds: number of runs of each row, with seeds starting at ``seed`` (0).
         out: folder of the runs.
-        say: shows a line of progress.
-        check_model: may refuse the model of a row, which it gets with the settings of its first run.
+        log: receives each line of progress.
+        check_model: is called for the model of each row, with the config of its first run.
 
     Raises:
         ConfigError: a setting cannot be used, rows predict different things, or an existing run has other settings.
     """
-    first = compose_first(rows, data)
-    asked = [
-        {runs_of(out, row.name) / f"seed{n}": compose_row(row, first, f"seed={n}") for n in list_seeds(rows, seeds)}
+    first_config = compose_first(rows, data)
+    seed_values = list_seeds(rows, seeds)
+    requested_configs = [
+        {runs_of(out, row.name) / f"seed{seed}": compose_row(row, first_config, f"seed={seed}") for seed in seed_values}
         for row in rows
     ]
-    configs = [restore_original_defaults(of_row, say) for of_row in asked]
+    configs = [restore_original_defaults(row_configs, log) for row_configs in requested_configs]
     outputs = check_rows(rows, configs, check_model)
     configs = list(map(add_metrics, configs, list_missing_metrics(configs, outputs), strict=True))
-    runs = [(row, *run) for row, of_row in zip(rows, configs, strict=True) for run in of_row.items()]
-    scores_hold: dict[Path, bool] = {}
+    runs = [
+        (row, directory, resolved)
+        for row, row_configs in zip(rows, configs, strict=True)
+        for directory, resolved in row_configs.items()
+    ]
+
+    has_valid_scores: dict[Path, bool] = {}
     has_new_runs = not all(StoredRun(directory).is_run for _, directory, _ in runs)
-    for row, of_row in zip(rows, configs, strict=True):
-        scores_hold |= _check_stored_runs(row, of_row, has_new_runs)
-    check_video_files(out, index_data(runs[0][2]).cases)
-    say_reused(scores_hold, say)
-    runs.sort(key=lambda run: not run[0].is_derived)
-    for number, (row, directory, composed) in enumerate(runs, 1):
-        name = f"{number} of {len(runs)}, {row.name} with seed {composed.config.seed}"
-        train_or_resume(directory, composed, row.settled, name, say, scores_hold[directory])
-    return {row.name: list(of_row) for row, of_row in zip(rows, configs, strict=True)}
+    for row, row_configs in zip(rows, configs, strict=True):
+        has_valid_scores |= _check_stored_runs(row, row_configs, has_new_runs)
+    _, _, first_run_config = runs[0]
+    check_video_files(out, index_data(first_run_config).cases)
+    log_reused_runs(has_valid_scores, log)
+
+    runs.sort(key=lambda run: not run[0].is_derived)  # derived models first
+    for number, (row, directory, resolved) in enumerate(runs, 1):
+        name = f"{number} of {len(runs)}, {row.name} with seed {resolved.config.seed}"
+        train_or_resume(directory, resolved, row.plan_and_weights, name, log, has_valid_scores[directory])
+    return {row.name: list(row_configs) for row, row_configs in zip(rows, configs, strict=True)}
 
 
 def list_seeds(rows: Sequence[Contender], count: int) -> range:
@@ -145,14 +168,17 @@ def check_rows(
     configs: Sequence[Mapping[Path, ResolvedConfig]],
     check_model: CheckModel,
 ) -> Sequence[OutputSpec]:
-    """Return what the rows predict, or refuse them. ``configs`` has the runs of each row, by folder."""
+    """Check that all rows can be trained and have the same outputs, and return these outputs.
+
+    ``configs`` holds, for each row, the configs of its runs by folder.
+    """
     outputs = {}
-    for row, of_row in zip(rows, configs, strict=True):
-        composed = next(iter(of_row.values()))
-        info = check_data(composed)
-        check_model(info, replace(composed, weights_file=row.settled.weights))
-        if row.settled.weights is None or (row.settled.plan and row.settled.plan.weights):
-            require_trained_heads_early(composed, info)
+    for row, row_configs in zip(rows, configs, strict=True):
+        resolved = next(iter(row_configs.values()))
+        info = check_data(resolved)
+        check_model(info, replace(resolved, weights_file=row.plan_and_weights.weights))
+        if row.plan_and_weights.weights is None or (row.plan_and_weights.plan and row.plan_and_weights.plan.weights):
+            require_trained_heads_early(resolved, info)
         outputs[row.name] = info.outputs
     _check_same_outputs(outputs)
     return outputs[rows[0].name]
@@ -162,85 +188,93 @@ def list_missing_metrics(
     configs: Sequence[Mapping[Path, ResolvedConfig]], outputs: Sequence[OutputSpec]
 ) -> list[list[str]]:
     """Return for each row the metrics that only other rows have, from their recipes, their methods or the data."""
-    runs = [next(iter(of_row.items())) for of_row in configs]
-    if len({(composed.config.metrics, composed.config.train.method) for _, composed in runs}) == 1:
+    runs = [next(iter(row_configs.items())) for row_configs in configs]
+    if len({(resolved.config.metrics, resolved.config.train.method) for _, resolved in runs}) == 1:
         return [[] for _ in runs]
-    cases = index_data(runs[0][1]).cases
-    of_rows = []
-    for directory, composed in runs:
-        names = list_run_metrics(composed, outputs, cases, StoredRun(directory))
-        of_rows.append({registry().name_of("metric", registry().get(MetricSpec, name)) for name in names})
-    of_all = set().union(*of_rows)
-    # As "auto", the slow metrics that the data allow are not computed in each validation.
-    has_auto = any("auto" in composed.config.metrics for _, composed in runs)
+    _, first_config = runs[0]
+    cases = index_data(first_config).cases
+    metrics_by_row = []
+    for directory, resolved in runs:
+        names = list_run_metrics(resolved, outputs, cases, StoredRun(directory))
+        metrics_by_row.append({registry().name_of("metric", registry().get(MetricSpec, name)) for name in names})
+    all_metrics = set().union(*metrics_by_row)
+    # Metrics that "auto" selects are added as "auto", so that the slow ones are not computed in every validation.
+    has_auto = any("auto" in resolved.config.metrics for _, resolved in runs)
     automatic = set(metric_names(["auto"], outputs, cases)) if has_auto else set()
-    return [sorted({"auto" if name in automatic else name for name in of_all - names}) for names in of_rows]
+    return [sorted({"auto" if name in automatic else name for name in all_metrics - names}) for names in metrics_by_row]
 
 
 def compose_first(rows: Sequence[Contender], data: str | None) -> ResolvedConfig:
-    """Return the settings of the first row, which decide the data of all."""
-    return compose(registry(), rows[0].model, data, rows[0].settings, plan=rows[0].settled.plan)
+    """Return the config of the first row, which determines the data of all rows."""
+    return compose(registry(), rows[0].model, data, rows[0].settings, plan=rows[0].plan_and_weights.plan)
 
 
-def compose_row(row: Contender, first: ResolvedConfig, *further: str) -> ResolvedConfig:
-    """Return the settings of a row with the data, split, preset and scoring size of the first, and further words."""
+def compose_row(row: Contender, first: ResolvedConfig, *extra_overrides: str) -> ResolvedConfig:
+    """Return the config of a row, with the data set, split, preset and evaluation size of the first row."""
     settings = first.settings
-    keys = [key for part in ("dataset", "split", "preset") for key in settings if key.partition(".")[0] == part]
-    words = [*row.settings, *(as_word(key, settings[key]) for key in (*keys, "evaluate.at")), *further]
-    composed = compose_for_outputs(
-        partial(compose, registry(), row.model, overrides=words, weights=row.settled.listed, plan=row.settled.plan)
+    keys = [key for section in ("dataset", "split", "preset") for key in settings if key.partition(".")[0] == section]
+    overrides = [*row.settings, *(as_word(key, settings[key]) for key in (*keys, "evaluate.at")), *extra_overrides]
+    resolved = compose_for_outputs(
+        partial(
+            compose,
+            registry(),
+            row.model,
+            overrides=overrides,
+            weights=row.plan_and_weights.listed,
+            plan=row.plan_and_weights.plan,
+        )
     )
-    # The user has not typed these words, and an earlier release may have begun with other defaults.
-    untyped = set(keys).difference(["preset"], parse_overrides(further))
-    defaults = {key: DEFAULT for key in untyped if first.origins.get(key) == DEFAULT}
-    return replace(composed, origins=composed.origins | defaults)
+    # The user did not set these keys, so they stay marked as defaults: stored runs may have had other defaults.
+    implicit_keys = set(keys).difference(["preset"], parse_overrides(extra_overrides))
+    defaults = {key: DEFAULT for key in implicit_keys if first.origins.get(key) == DEFAULT}
+    return replace(resolved, origins=resolved.origins | defaults)
 
 
 def _check_stored_runs(row: Contender, configs: Mapping[Path, ResolvedConfig], has_new_runs: bool) -> dict[Path, bool]:
-    """Return `check_result` of each run of a row. Its seeds share their data and their split.
+    """Return the result of `check_result` for each run of a row. All its seeds have the same data and split.
 
-    A random split is stratified, so a corrected test label may change it. That matters only if it ``has_new_runs``.
+    A random split is stratified, so a corrected test label may change it. That matters only if ``has_new_runs``.
     """
-    begun = next((run for run in map(StoredRun, configs) if run.is_run), None)
-    if begun is None:
+    started_run = next((run for run in map(StoredRun, configs) if run.is_run), None)
+    if started_run is None:
         return dict.fromkeys(configs, True)
-    first = replace(configs[begun.path], weights_file=row.settled.weights)
-    index = index_data(first)
-    unusable = begun.record.get("dataset", {}).get("skipped", {})  # they were left out before the split was made
-    data = open_data(first, replace(index, skipped={**unusable, **index.skipped}))
-    current = CurrentData(data.index, first.outputs(data.index.outputs))
+    first_config = replace(configs[started_run.path], weights_file=row.plan_and_weights.weights)
+    index = index_data(first_config)
+    unusable = started_run.record.get("dataset", {}).get("skipped", {})  # excluded before the split was made
+    data = open_data(first_config, replace(index, skipped={**unusable, **index.skipped}))
+    current = CurrentData(data.index, first_config.outputs(data.index.outputs))
     splits = {split: {case.case_id for case in cases} for split, cases in data.splits.items()}
-    is_random = not first.config.split.file and not fixes_parts(index.cases)
-    was_random = begun.record.get("dataset", {}).get("has_random_split")
+    is_random = not first_config.config.split.file and not fixes_parts(index.cases)
+    was_random = started_run.record.get("dataset", {}).get("has_random_split")
     if is_random and was_random and not has_new_runs:
-        splits = {split: set(case_ids) for split, case_ids in begun.splits.items()}
+        splits = {split: set(case_ids) for split, case_ids in started_run.splits.items()}
     return {
-        directory: check_result(directory, list_inputs(directory, composed, row.settled, current, splits))
-        for directory, composed in configs.items()
+        directory: check_result(directory, list_inputs(directory, resolved, row.plan_and_weights, current, splits))
+        for directory, resolved in configs.items()
     }
 
 
 def _check_same_outputs(outputs: Mapping[str, Sequence[OutputSpec]]) -> None:
-    """Raise a `ConfigError` unless all rows predict the same."""
+    """Raise a `ConfigError` unless all rows have the same outputs."""
     first, *others = outputs
-    of_first = [names_of([output]) for output in outputs[first]]
+    first_descriptions = [describe_output_specs([output]) for output in outputs[first]]
     for other in others:
-        if names_of(outputs[other]) != names_of(outputs[first]):
-            common = [output.name for output in outputs[other] if names_of([output]) in of_first]
+        if describe_output_specs(outputs[other]) != describe_output_specs(outputs[first]):
+            common = [output.name for output in outputs[other] if describe_output_specs([output]) in first_descriptions]
             advice = f"For both, set {quoted_setting('outputs', common)}." if common else "Compare models of one task."
             raise ConfigError(
-                f"{first} and {other} cannot be compared: {first} predicts {names_of(outputs[first])}; "
-                f"{other} {names_of(outputs[other])}. {advice}"
+                f"{first} and {other} cannot be compared: {first} predicts {describe_output_specs(outputs[first])}; "
+                f"{other} {describe_output_specs(outputs[other])}. {advice}"
             )
 
 
-def names_of(outputs: Sequence[OutputSpec]) -> str:
-    """Describe an output in words."""
+def describe_output_specs(outputs: Sequence[OutputSpec]) -> str:
+    """Return the name, task and classes of each output, as one line of text."""
     return "; ".join(f"{output.name}: {output.task} of {', '.join(output.classes)}" for output in outputs)
 
 
 def check_resamples(resamples: int) -> None:
-    """Refuse a number of resamples that is too small for an interval."""
+    """Raise a `ConfigError` if the number of resamples is too small for a confidence interval."""
     if resamples < 100:
         raise ConfigError(f"--resamples {resamples} cannot be used: it must be at least 100.")
 
@@ -251,9 +285,9 @@ def runs_of(out: Path, row: str) -> Path:
 
 
 def check_folders(out: Path, names: Sequence[str]) -> None:
-    """Refuse runs that are too old to be joined (`DataError`), and rows that would share a folder (`ConfigError`)."""
-    for begun in StoredRun.find(out):
-        require_resumable(begun)
+    """Reject stored runs that are too old to resume (`DataError`), and rows with the same folder (`ConfigError`)."""
+    for run in StoredRun.find(out):
+        require_resumable(run)
     folders = [runs_of(out, name.casefold()) for name in names]
     for name, folder in zip(names, folders, strict=True):
         if folders.count(folder) > 1:

@@ -1,1 +1,1 @@
-"""What people look at after a run: overlay videos and one self-contained HTML page."""
+"""Human-readable output of training, evaluation and prediction: HTML reports, overlay videos and console summaries."""

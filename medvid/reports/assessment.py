@@ -1,4 +1,8 @@
-"""Show the `Made.display` of a preprocessor: lines over the frames of a recording, timelines and curves."""
+"""Visualise the measurements of a preprocessor, such as a gait analysis: lines drawn on frames, timelines and curves.
+
+The input is the JSON file that `Made.display` names. It has the indices of the analysed ``frames``, the ``lines``
+(named polylines) and ``activities`` of each, the ``events`` as (label, frame, seconds), and ``curves`` over time.
+"""
 
 import itertools
 from collections.abc import Mapping
@@ -33,14 +37,19 @@ CURVES = "measured.svg"
 _TIMELINE = "measured-timeline.json"
 _VIDEO = "measured.webm"
 _POSTER = "measured.jpg"
-_SHORTEST, _LONGEST = 360, 640  # the sides of the video
+_MIN_VIDEO_SIDE = 360  # in pixels
+_MAX_VIDEO_SIDE = 640
 _CHART_WIDTH = 680
 
 
 def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -> None:
-    """Write the card, the tables, and what `render_assessment` shows. DataError: the recording cannot be read."""
-    earlier = read_json(folder / DISPLAYED).get("tables", ())  # those of an earlier video with this name
-    for name in (DISPLAYED, CURVES, *earlier):
+    """Write the card, the tables, and the files that `render_assessment` shows.
+
+    Raises:
+        DataError: the recording cannot be read.
+    """
+    earlier_tables = read_json(folder / DISPLAYED).get("tables", ())  # those of an earlier video with this name
+    for name in (DISPLAYED, CURVES, *earlier_tables):
         (folder / Path(name).name).unlink(missing_ok=True)
     folder.mkdir(parents=True, exist_ok=True)
     make_assessment_card(assessment).write(folder)
@@ -51,44 +60,50 @@ def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -
     display = read_json(Path(assessment.display))
     case = assessment.recording
     clock = FrameClock.from_case(case)
-    fullest = sorted(display["lines"], key=len, reverse=True)
-    drawn = dict.fromkeys(name for lines in fullest for name, _ in lines)
+    frames_by_line_count = sorted(display["lines"], key=len, reverse=True)
+    line_names = dict.fromkeys(name for lines in frames_by_line_count for name, _ in lines)
     events = sorted({label for label, *_ in display["events"]})
-    names = list(dict.fromkeys([*display.get("colours", ()), *drawn, *display["classes"], *events]))
+    names = list(dict.fromkeys([*display.get("colours", ()), *line_names, *display["classes"], *events]))
     # A colour has one meaning on the page. An event such as "left heel strike" takes that of the line "left".
-    places = {name: names.index(name.split()[0] if name.split()[0] in drawn else name) for name in names}
-    colours = {name: palette(place + 2)[-1] for name, place in places.items()}
-    timelines = _make_timelines(display, clock, case.frames, places)
+    colour_indices = {}
+    for name in names:
+        first_word = name.split()[0]
+        colour_indices[name] = names.index(first_word if first_word in line_names else name)
+    colours = {name: palette(index + 2)[-1] for name, index in colour_indices.items()}  # 0 is the background's
+    timelines = _make_timelines(display, clock, case.frames, colour_indices)
     columns = ("label", "start_s", "end_s", "start_frame", "end_frame")
-    segments = sorted((each for timeline in timelines for each in timeline.segments), key=lambda each: each.span)
-    write_rows(folder / EVENTS, [{name: getattr(each, name) for name in columns} for each in segments], columns)
-    legend = {name: to_hex(colours[name]) for name in drawn}
+    segments = [segment for timeline in timelines for segment in timeline.segments]
+    segments.sort(key=lambda segment: segment.span)
+    write_rows(folder / EVENTS, [{name: getattr(segment, name) for name in columns} for segment in segments], columns)
+    legend = {name: to_hex(colours[name]) for name in line_names}
     positions = clock.positions[display["frames"]]
-    shown = {"numbers": display["numbers"], "legend": legend, "curves": bool(display["curves"])}
-    write_json(folder / DISPLAYED, shown | {"tables": list(assessment.tables)})
+    summary = {"numbers": display["numbers"], "legend": legend, "curves": bool(display["curves"])}
+    write_json(folder / DISPLAYED, summary | {"tables": list(assessment.tables)})
     if display["curves"]:
         charts = _make_charts(display, positions, clock, colours)
         write_text(folder / CURVES, render_charts(charts, "The measurements over time", _CHART_WIDTH))
-    played: dict[str, Any] = {}
+    video_info: dict[str, Any] = {}
     if video:
         times_s = (positions if clock.seconds is not None else clock.assumed_seconds[display["frames"]]).tolist()
-        played_s = _write_video(case, display, {name: colours[name] for name in drawn}, times_s, folder)
-        played = {"file": _VIDEO, "times": (positions.round(3).tolist(), played_s), "is_time_lapse": False}
-    write_playback(folder / _TIMELINE, case, timelines, played)
+        played_s = _write_video(case, display, {name: colours[name] for name in line_names}, times_s, folder)
+        video_info = {"file": _VIDEO, "times": (positions.round(3).tolist(), played_s), "is_time_lapse": False}
+    write_playback(folder / _TIMELINE, case, timelines, video_info)
 
 
 def render_assessment(folder: Path, locate: Locate, is_loaded: bool) -> Markup:
     """Return the timelines in a folder with their video, and the colours of its lines; nothing if there are none."""
-    if not (stored := read_json(folder / DISPLAYED)):
+    stored = read_json(folder / DISPLAYED)
+    if not stored:
         return Markup()
     legend = render("medvid/reports/templates/legend.html", colours=stored["legend"])
     return render_playback(folder / _TIMELINE, locate, _POSTER, is_loaded) + legend
 
 
 def _make_timelines(
-    display: Mapping[str, Any], clock: FrameClock, frames: int, places: Mapping[str, int]
+    display: Mapping[str, Any], clock: FrameClock, num_frames: int, colour_indices: Mapping[str, int]
 ) -> list[Timeline]:
-    borders = [*display["frames"], frames]
+    """Return a timeline of the activities, merged into segments, and one of the events. An empty one is omitted."""
+    borders = [*display["frames"], num_frames]
     activities = []
     start = 0
     for label, run in itertools.groupby(display["activities"]):
@@ -96,23 +111,23 @@ def _make_timelines(
         activities.append(clock.make_segment(label, slice(borders[start], borders[end])))
         start = end
     events = []
-    kinds = sorted({label for label, *_ in display["events"]})
+    event_labels = sorted({label for label, *_ in display["events"]})
     for label, frame, time_s in display["events"]:
         times = {} if clock.seconds is None else {"start_s": time_s, "end_s": time_s}
         events.append(Segment(label=label, start_frame=frame, end_frame=frame, **times))
     return [
         Timeline(
             name=name,
-            classes={label: places[label] for label in labels if any(each.label == label for each in segments)},
-            span=clock.make_segment("", slice(0, frames)).span,
+            classes={label: colour_indices[label] for label in labels if any(item.label == label for item in segments)},
+            span=clock.make_segment("", slice(0, num_frames)).span,
             is_timed=clock.seconds is not None,
-            segments=[replace(each, confidence=None) for each in segments],
+            segments=[replace(segment, confidence=None) for segment in segments],
             truth=(),
             doubts=(),
             is_instant=segments is events,
             is_measured=True,
         )
-        for name, segments, labels in (("Activity", activities, display["classes"]), ("Events", events, kinds))
+        for name, segments, labels in (("Activity", activities, display["classes"]), ("Events", events, event_labels))
         if segments
     ]
 
@@ -120,16 +135,21 @@ def _make_timelines(
 def _make_charts(
     display: Mapping[str, Any], positions: Any, clock: FrameClock, colours: Mapping[str, Any]
 ) -> list[Chart]:
+    """Return a chart for each group of curves, with dotted vertical lines at the events."""
     events: dict[str, list[float]] = {}
     for name, frame, time_s in display["events"]:
         events.setdefault(name, []).append(frame if clock.seconds is None else time_s)
-    marks = [Line(name, to_hex(colours[name]), places, dashes="dotted") for name, places in events.items()]
+    marks = [
+        Line(name, to_hex(colours[name]), event_positions, dashes="dotted") for name, event_positions in events.items()
+    ]
     charts = []
     for label, curves in display["curves"].items():
-        spare = ["black"] if len(curves) == 1 else [to_hex(colour) for colour in palette(len(curves) + 1)[1:]]
+        fallback_colours = (
+            ["black"] if len(curves) == 1 else [to_hex(colour) for colour in palette(len(curves) + 1)[1:]]
+        )
         lines = [
             Line(name, to_hex(colours[name]) if name in colours else colour, positions, np.array(values, float))
-            for (name, values), colour in zip(curves.items(), spare, strict=False)
+            for (name, values), colour in zip(curves.items(), fallback_colours, strict=False)
         ]
         charts.append(Chart("frame" if clock.seconds is None else "time (s)", label, [*lines, *marks]))
     return charts
@@ -138,19 +158,23 @@ def _make_charts(
 def _write_video(
     case: Case, display: Mapping[str, Any], colours: Mapping[str, Any], times_s: list[float], folder: Path
 ) -> list[float]:
-    """Write the frames with their lines, and one as the poster. Return when the video shows each."""
-    source, frames, lines = case.streams["video"], display["frames"], display["lines"]
-    size = fitted_size(*image_size(source), _SHORTEST, _LONGEST, case.shown_aspect)
+    """Write the frames with their lines as a video, and one as its poster. Return each frame's time in the video."""
+    source = case.streams["video"]
+    frames = display["frames"]
+    lines_by_frame = display["lines"]
+    size = fitted_size(*image_size(source), _MIN_VIDEO_SIDE, _MAX_VIDEO_SIDE, case.shown_aspect)
     scale = np.divide(size, image_size(source))[::-1]
     fps = (len(frames) - 1) / (times_s[-1] - times_s[0]) if len(frames) > 1 else None
-    drawn = [place for place, own in enumerate(lines) if own and own[0][0] == next(iter(colours))]
+    # The poster is the middle one of the frames that begin with the first line of the legend.
+    candidates = [index for index, lines in enumerate(lines_by_frame) if lines and lines[0][0] == next(iter(colours))]
+    poster_index = candidates[len(candidates) // 2] if candidates else 0
     with VideoWriter(folder / _VIDEO, fps, times_s=times_s) as writer:
-        for place, image in enumerate(iterate_shown(case, frames)):
-            picture = resize_image(image, size)
-            for name, points in lines[place]:
+        for index, frame in enumerate(iterate_shown(case, frames)):
+            image = resize_image(frame, size)
+            for name, points in lines_by_frame[index]:
                 path = (np.multiply(points, scale) - 0.5).round().astype(np.int32)
-                cv2.polylines(picture, [path], False, colours[name].tolist(), 2, cv2.LINE_AA)
-            writer.append(picture)
-            if place == (drawn[len(drawn) // 2] if drawn else 0):
-                Image.fromarray(picture).save(folder / _POSTER, quality=85)
+                cv2.polylines(image, [path], False, colours[name].tolist(), 2, cv2.LINE_AA)
+            writer.append(image)
+            if index == poster_index:
+                Image.fromarray(image).save(folder / _POSTER, quality=85)
     return [stamp / 1000 for stamp in shown_times(times_s, fps)]

@@ -1,4 +1,8 @@
-"""Join the two- and the four-chamber view of each study that ``predict`` has measured: ``biplane.csv``."""
+"""Biplane volumes and ejection fraction (Simpson's method of discs) for ``predict``: ``biplane.csv``.
+
+Each apical two-chamber (A2C) and four-chamber (A4C) video leaves its discs in its folder. The videos of one study are
+paired afterwards.
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -34,13 +38,15 @@ class Biplane(NamedTuple):
 
 
 class _View(msgspec.Struct):
-    """What a biplane value needs of one video.
+    """The measurements of one video from which a biplane value is computed. It is stored as ``ventricle.json``.
 
     Attributes:
-        study: a hash of its patient, study and stage.
+        study: a hash of its patient, its study and its stage of a stress echo.
         view: ``a2c`` or ``a4c``.
         discs: see `list_discs`.
-        withheld: why there are none.
+        withheld: the reason why there are no discs.
+        cautions: warnings about this video.
+        caveats: warnings about the model's accuracy for these measurements.
         biases: by column, why a biplane value is withheld for this model.
     """
 
@@ -54,20 +60,20 @@ class _View(msgspec.Struct):
 
 
 def list_discs(prediction: Prediction) -> list[list[float]]:
-    """Return the ventricle's mean discs [2,DISCS+1] in mm, from which a biplane value is computed; or else nothing."""
+    """Return the ventricle's discs [2,DISCS+1] in mm, averaged over the beats; empty if none was measured in mm."""
     is_measured = any(isinstance(event, Heartbeat) and event.in_mm for event in prediction.events)
     return summarise_beats(prediction.events).tolist() if is_measured else []
 
 
-def keep_view(prediction: Prediction, folder: Path) -> None:
-    """Write what a biplane value needs of a video. The other view may be predicted later, or by another process."""
+def write_view_measurements(prediction: Prediction, folder: Path) -> None:
+    """Store a video's discs for `write_biplane`. The other view may be predicted later, or by another process."""
     case = prediction.case
     volume = next((value for value in prediction.values if value.name == "edv"), None)
     study = case.study_id or case.study_uid
     if volume and study and gate.view_of(case) in BIPLANE_VIEWS:
         discs = list_discs(prediction)
         biases = Withheld(find_biases(prediction.agreement, biplane=True))
-        given = [f"biplane/{name}" for name in _COLUMNS if name not in biases]
+        reported_columns = [f"biplane/{name}" for name in _COLUMNS if name not in biases]
         stage = case.metadata.get("stage") or read_stress_stage(case)  # views of different stages make no pair
         view = _View(
             study=hash_of([case.group_id, study, stage]),
@@ -76,19 +82,19 @@ def keep_view(prediction: Prediction, folder: Path) -> None:
             withheld="" if discs else volume.withheld,
             biases=biases,
             cautions=[*filter(None, [volume.caution]), *prediction.unused],
-            caveats=warn_of_measurements(prediction.agreement, given),
+            caveats=warn_of_measurements(prediction.agreement, reported_columns),
         )
         write_json(folder / _FILE, msgspec.structs.asdict(view))
 
 
 def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> Biplane:
-    """Write the table, given the rows of ``predictions.csv``, unless no study has both views."""
+    """Pair the views of the cases in ``rows`` (of ``predictions.csv``), and write ``biplane.csv`` if there are any."""
     studies: dict[tuple[str, str], list[tuple[str, _View]]] = defaultdict(list)
     for row in rows:
         if stored := read_json(folder / row["folder"] / _FILE):
             view = _View(**stored)
             studies[view.study, row.get("model", "")].append((row["case_id"], view))
-    lines = list(filter(None, map(_join, studies.values())))
+    lines = list(filter(None, map(_combine_views, studies.values())))
     if lines:
         write_rows(folder / "biplane.csv", lines)
     cells = [[line["a2c"], line["a4c"], *(line[name] and f"{line[name]:.0f}" for name in _COLUMNS)] for line in lines]
@@ -99,19 +105,21 @@ def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> Biplane:
     return Biplane(table, remarks)
 
 
-def _join(videos: Sequence[tuple[str, _View]]) -> dict[str, Any]:
-    """Return the row of a study, given the id and the view of each video; nothing if it lacks a view."""
+def _combine_views(videos: Sequence[tuple[str, _View]]) -> dict[str, Any]:
+    """Return the CSV row of a study, given the id and the view of each of its videos; empty if it lacks a view."""
     lengths = [view.discs[0][DISCS] if view.discs else 0 for _, view in videos]
-    places = pair_views([view.view for _, view in videos], lengths)
-    if not places:
+    pair_indices = pair_views([view.view for _, view in videos], lengths)
+    if not pair_indices:
         return {}
-    (a2c_id, a2c), (a4c_id, a4c) = (videos[place] for place in places)
+    a2c_index, a4c_index = pair_indices
+    a2c_id, a2c = videos[a2c_index]
+    a4c_id, a4c = videos[a4c_index]
     row = {"a2c": a2c_id, "a4c": a4c_id} | dict.fromkeys(_COLUMNS)
     if reason := a2c.withheld or a4c.withheld:
         return row | {"findings": f"No biplane values: in one view, {reason}.", "cautions": "", "caveats": ""}
     measured = Withheld(a2c.biases).erase_values(join_views(np.array(a2c.discs), np.array(a4c.discs)))
     findings = measured.sentences
-    if len(videos) > len(places):
+    if len(videos) > len(pair_indices):
         findings.append("A view has several videos: check that these two are of the same stage of the examination.")
     remarks = {"findings": findings, "cautions": dict.fromkeys(a2c.cautions + a4c.cautions), "caveats": a2c.caveats}
     return row | measured.columns | {kind: " ".join(texts) for kind, texts in remarks.items()}

@@ -1,4 +1,8 @@
-"""A result by vendor, view, or another column: as text, CSV, and tables and pictures on a page."""
+"""Subgroup analysis: results by vendor, view or another metadata column, as text, CSV, tables and plots.
+
+The first row of a `Breakdown` is that of all cases, and each further row is a subgroup. A subgroup's "gap" is its
+metric minus that of all other cases.
+"""
 
 import math
 from collections.abc import Sequence
@@ -20,38 +24,42 @@ from medvid_core.io.tables import write_rows
 if TYPE_CHECKING:
     from medvid.evaluation.analysis.breakdown import Breakdown, Part
 
-MOST_COLUMNS = 3
+MAX_TEXT_COLUMNS = 3
 """Number of metrics in the text; the page and the CSV contain all."""
-MOST_PLOTS = 6
+MAX_PLOTS = 6
 
 
-def in_lines(breakdown: Breakdown, most_metrics: int = MOST_COLUMNS) -> list[str]:
+def in_lines(breakdown: Breakdown, max_metrics: int = MAX_TEXT_COLUMNS) -> list[str]:
     """Return the table of the first metrics as lines of text."""
-    names = breakdown.main[:most_metrics]
+    names = breakdown.main[:max_metrics]
     title = f"by {breakdown.column}, with 95 % intervals over patients"
-    table = Table(title, _head(breakdown, names), _rows(breakdown, names))
-    return [title, *as_plain_text(table, width=1000).splitlines(), *_notes(breakdown, names)]
+    table = Table(title, _make_header(breakdown, names), _make_rows(breakdown, names))
+    return [title, *as_plain_text(table, width=1000).splitlines(), *_list_warnings(breakdown, names)]
 
 
-def _counted(breakdown: Breakdown) -> list[str]:
-    """Return the findings whose cases are counted in the table; the CSV counts all."""
-    return list(breakdown.rows[0].positive)[:MOST_COLUMNS]
+def _list_counted_findings(breakdown: Breakdown) -> list[str]:
+    """Return the findings whose positive cases are counted in the table; the CSV counts those of all findings."""
+    return list(breakdown.rows[0].positive)[:MAX_TEXT_COLUMNS]
 
 
-def _head(breakdown: Breakdown, titles: Sequence[str]) -> list[str]:
-    positive = [name.replace("/", ": ", 1) for name in _counted(breakdown)]
+def _make_header(breakdown: Breakdown, titles: Sequence[str]) -> list[str]:
+    positive = [name.replace("/", ": ", 1) for name in _list_counted_findings(breakdown)]
     return [breakdown.column, "cases", "patients", *positive, *titles[:1], "gap to all others", *titles[1:]]
 
 
-def _rows(breakdown: Breakdown, names: Sequence[str]) -> list[list[str]]:
-    """Return the cells of every part below `_head`, for these metrics."""
+def _make_rows(breakdown: Breakdown, names: Sequence[str]) -> list[list[str]]:
+    """Return the cells of every subgroup for these metrics, in the order of `_make_header`."""
     rows = []
-    for part in breakdown.rows:
-        found = [format_value(part[name]) if name in part.values else "too few" for name in names]
-        gap = part.gaps.get(names[0]) if names else None
-        found.insert(1, in_brackets(gap.value, gap.low, gap.high) if gap else UNDEFINED)
-        counts = [len(part.cases), part.patients, *map(part.positive.get, _counted(breakdown))]
-        rows.append([part.label, *(UNDEFINED if count is None else str(count) for count in counts), *found])
+    for subgroup in breakdown.rows:
+        metric_cells = [format_value(subgroup[name]) if name in subgroup.values else "too few" for name in names]
+        gap = subgroup.gaps.get(names[0]) if names else None
+        metric_cells.insert(1, in_brackets(gap.value, gap.low, gap.high) if gap else UNDEFINED)
+        counts = [
+            len(subgroup.cases),
+            subgroup.patients,
+            *map(subgroup.positive.get, _list_counted_findings(breakdown)),
+        ]
+        rows.append([subgroup.label, *(UNDEFINED if count is None else str(count) for count in counts), *metric_cells])
     return rows
 
 
@@ -64,76 +72,89 @@ def write_breakdowns(folder: Path, breakdowns: Sequence[Breakdown]) -> None:
 
 def in_rows(breakdown: Breakdown) -> list[dict[str, Any]]:
     """Return the rows of ``by_<column>.csv``."""
-    return [_flat(breakdown, part) for part in breakdown.rows]
+    return [_flatten_subgroup(breakdown, subgroup) for subgroup in breakdown.rows]
 
 
-def _flat(breakdown: Breakdown, part: Part) -> dict[str, Any]:
-    row: dict[str, Any] = {breakdown.column: part.label, "cases": len(part.cases), "patients": part.patients}
-    row["too_few"] = not part.values
-    row |= {"caution": part.caution} if part.caution else {}
-    row |= {f"positive/{name}": count for name, count in part.positive.items() if count is not None}
-    row |= flatten_values(part)
-    for name, gap in part.gaps.items():
+def _flatten_subgroup(breakdown: Breakdown, subgroup: Part) -> dict[str, Any]:
+    row: dict[str, Any] = {
+        breakdown.column: subgroup.label,
+        "cases": len(subgroup.cases),
+        "patients": subgroup.patients,
+    }
+    row["too_few"] = not subgroup.values
+    if subgroup.caution:
+        row["caution"] = subgroup.caution
+    row |= {f"positive/{name}": count for name, count in subgroup.positive.items() if count is not None}
+    row |= flatten_values(subgroup)
+    for name, gap in subgroup.gaps.items():
         row |= {f"{name}:gap": gap.value, f"{name}:gap_low": gap.low, f"{name}:gap_high": gap.high}
     return row
 
 
 def tabulate_breakdown(breakdown: Breakdown) -> Table:
-    """Return the table of all metrics, followed by the reasons not to trust them."""
+    """Return the table of all metrics, with the warnings about them as its footnote."""
     names = breakdown.main
-    head = _head(breakdown, [name_with_arrow(breakdown, name) for name in names])
+    head = _make_header(breakdown, [name_with_arrow(breakdown, name) for name in names])
     lead = (
         "In brackets the 95 % interval over patients; ↑ higher is better, ↓ lower is better. In the pictures a dot is "
         "a case, a line the interval, a diamond its value; dotted: all cases. The gap is the first metric of a "
         "group minus that of all other cases; the largest comes last."
     )
-    notes = " ".join(f"{note[:1].upper()}{note[1:]}." for note in _notes(breakdown, names))
-    return Table(f"By {breakdown.column}", head, _rows(breakdown, names), lead, notes)
+    notes = " ".join(f"{note[:1].upper()}{note[1:]}." for note in _list_warnings(breakdown, names))
+    return Table(f"By {breakdown.column}", head, _make_rows(breakdown, names), lead, notes)
 
 
 def plot_breakdown(breakdown: Breakdown) -> list[str]:
-    """Return a picture for each of the first metrics that are defined for any part."""
-    defined = [name for name in breakdown.main if any(part[name].is_defined for part in breakdown.rows[1:])]
-    return [_picture(breakdown, name) for name in defined[:MOST_PLOTS]]
+    """Return an SVG plot for each of the first metrics that are defined for any subgroup."""
+    defined = [name for name in breakdown.main if any(subgroup[name].is_defined for subgroup in breakdown.rows[1:])]
+    return [_plot_metric(breakdown, name) for name in defined[:MAX_PLOTS]]
 
 
-def _picture(breakdown: Breakdown, name: str) -> str:
-    whole, *parts = [part for part in breakdown.rows if name in part.values]
+def _plot_metric(breakdown: Breakdown, name: str) -> str:
+    overall, *subgroups = [subgroup for subgroup in breakdown.rows if name in subgroup.values]
     return breakdown_plot(
-        [part.label for part in parts],
-        [np.array([row.get(name, math.nan) for row in part.cases], np.float64) for part in parts],
-        [(part[name].value, part[name].low, part[name].high) for part in parts],
-        whole[name].value,
+        [subgroup.label for subgroup in subgroups],
+        [np.array([row.get(name, math.nan) for row in subgroup.cases], np.float64) for subgroup in subgroups],
+        [(subgroup[name].value, subgroup[name].low, subgroup[name].high) for subgroup in subgroups],
+        overall[name].value,
         name_with_arrow(breakdown, name),
         f"{metric_name(name)} by {breakdown.column}, with cases and 95 % intervals",
     )
 
 
-def _notes(breakdown: Breakdown, names: Sequence[str]) -> list[str]:
-    """Reasons not to trust the intervals of these metrics, each once, with the values it concerns."""
-    few = f"fewer than {FEWEST_GROUPS} patients: intervals tend to be too narrow; for one patient there is none"
-    about: dict[str, dict[str, None]] = {}
-    for part in breakdown.rows:
-        doubts = [doubt for name in names if name in part.values for doubt in part[name].doubts]
-        own = [doubt.text for doubt in doubts if doubt.code != FEW_PATIENTS]
-        if part.caution:
-            own.append(part.caution)
-        if part.unseen:
-            own.append(f"no case holds {few_of(part.unseen)}: the values say nothing about it")
-        if any(name not in part.values for name in names):
-            own.append(f"too few: {TOO_FEW if breakdown.rows[0].positive else TOO_FEW_PATIENTS}")
-        elif rare := [name for name, count in part.positive.items() if count is None]:
-            own.append(f"means over classes rest on too few patients for {few_of(rare)}")
-        for remark in [*([few] if part.values and part.patients < FEWEST_GROUPS else []), *own]:
-            about.setdefault(remark, {})[part.label] = None
-    return [f"{remark} ({', '.join(values)})" for remark, values in about.items()]
+def _list_warnings(breakdown: Breakdown, names: Sequence[str]) -> list[str]:
+    """Return the warnings about the intervals of these metrics, each once, with the subgroups that it concerns."""
+    labels_by_warning: dict[str, dict[str, None]] = {}  # the inner dicts are ordered sets
+    for subgroup in breakdown.rows:
+        warnings = []
+        if subgroup.values and subgroup.patients < FEWEST_GROUPS:
+            warnings.append(
+                f"fewer than {FEWEST_GROUPS} patients: intervals tend to be too narrow; for one patient there is none"
+            )
+        for name in names:
+            if name in subgroup.values:
+                warnings += [warning.text for warning in subgroup[name].doubts if warning.code != FEW_PATIENTS]
+        if subgroup.caution:
+            warnings.append(subgroup.caution)
+        if subgroup.unseen:
+            warnings.append(f"no case holds {few_of(subgroup.unseen)}: the values say nothing about it")
+        if any(name not in subgroup.values for name in names):
+            warnings.append(f"too few: {TOO_FEW if breakdown.rows[0].positive else TOO_FEW_PATIENTS}")
+        elif rare_findings := [name for name, count in subgroup.positive.items() if count is None]:
+            warnings.append(f"means over classes rest on too few patients for {few_of(rare_findings)}")
+        for text in warnings:
+            labels_by_warning.setdefault(text, {})[subgroup.label] = None
+    return [f"{text} ({', '.join(labels)})" for text, labels in labels_by_warning.items()]
 
 
 def looked_at(breakdowns: Sequence[Breakdown]) -> list[str]:
-    """Say how many groups were looked at, over all columns; nothing if there are none."""
-    groups = [part for breakdown in breakdowns for part in breakdown.rows[1:]]
-    said = (
-        f"{counted(len(groups), 'group')} looked at, {sum(bool(part.gaps) for part in groups)} compared with all "
+    """Return a note that the subgroup comparisons are not corrected for multiple testing; none without subgroups."""
+    subgroups = [subgroup for breakdown in breakdowns for subgroup in breakdown.rows[1:]]
+    if not subgroups:
+        return []
+    num_compared = sum(bool(subgroup.gaps) for subgroup in subgroups)
+    note = (
+        f"{counted(len(subgroups), 'group')} looked at, {num_compared} compared with all "
         "others. The intervals are not corrected for that: by chance alone, about 1 gap in 20 excludes 0"
     )
-    return [said] if groups else []
+    return [note]

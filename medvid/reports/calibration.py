@@ -1,4 +1,4 @@
-"""The probabilities of an evaluation for its readers: reliability diagrams, thresholds and decision curves."""
+"""The report on probability calibration: reliability diagrams, operating points and decision curves."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -24,11 +24,12 @@ _MEASURES = {
     "slope": ("Slope", "1; below: too sure"),
     "auroc": ("AUROC", "1; chance gives 0.5"),
 }
+"""For each measure of calibration, its title and a format string that describes its ideal value."""
 
 
 @dataclass(frozen=True)
 class _Finding:
-    """An entry of `assess` with its plots and tables."""
+    """One finding (a class of an output), with its entry from `assess`, its SVG plots and its tables."""
 
     entry: Plain
     name: str
@@ -37,26 +38,29 @@ class _Finding:
     decision_curve: str
 
 
-def render_probabilities(entries: Sequence[Plain], knows_patients: bool) -> Markup:
-    """Return what `assess` found; ``knows_patients``: whether the model has learnt from some of the patients."""
-    rare = [_name(entry) for entry in entries if entry["too_few"]]
+def render_probabilities(entries: Sequence[Plain], has_patient_overlap: bool) -> Markup:
+    """Return the HTML section for the entries from `assess`.
+
+    ``has_patient_overlap`` is true if the model was trained on some of the evaluated patients.
+    """
+    rare = [_name_finding(entry) for entry in entries if entry["too_few"]]
     return render(
         "medvid/reports/templates/probabilities.html",
-        findings=[_show_finding(entry) for entry in entries if not entry["too_few"]],
+        findings=[_build_finding(entry) for entry in entries if not entry["too_few"]],
         too_few=f"Too few to judge {few(rare)}: {TOO_FEW}." if rare else "",
-        knows_patients=knows_patients,
+        knows_patients=has_patient_overlap,
         NO_FIT=NO_FIT,
     )
 
 
-def _name(entry: Plain) -> str:
+def _name_finding(entry: Plain) -> str:
     return f"{entry['output']}: {entry['finding']}"
 
 
-def _show_finding(entry: Plain) -> _Finding:
+def _build_finding(entry: Plain) -> _Finding:
     states = [state for state in _STATES if state in entry]
-    share = entry["positive"] / entry["cases"]
-    references = {"guess": share * (1 - share), "chance": entry[states[-1]]["ece_by_chance"]}
+    prevalence = entry["positive"] / entry["cases"]
+    references = {"guess": prevalence * (1 - prevalence), "chance": entry[states[-1]]["ece_by_chance"]}
     measures = [
         [title, *(in_brackets(*entry[state][name]) for state in states), ideal.format(**references)]
         for name, (title, ideal) in _MEASURES.items()
@@ -65,69 +69,83 @@ def _show_finding(entry: Plain) -> _Finding:
     results = [
         ["chosen on", *(point["chosen_on"] for point in points)],
         ["threshold", *(f"{point['threshold']:.4g}" for point in points)],
-        *([_title(name), *(in_brackets(*point["values"][name]) for point in points)] for name in points[0]["values"]),
+        *(
+            [_format_measure_title(name), *(in_brackets(*point["values"][name]) for point in points)]
+            for name in points[0]["values"]
+        ),
     ]
     tables = [
         Table("Calibration", ["measure", *states, "ideal"], measures),
         Table("Thresholds", ["operating point", *(point["rule"] for point in points)], results),
     ]
     diagrams = [_plot_reliability(entry, state) for state in states]
-    return _Finding(entry, _name(entry), diagrams, tables, _plot_decisions(entry) if "decision_curve" in entry else "")
+    return _Finding(
+        entry, _name_finding(entry), diagrams, tables, _plot_decision_curve(entry) if "decision_curve" in entry else ""
+    )
 
 
-def _title(name: str) -> str:
-    value, _, share = name.partition("@")
+def _format_measure_title(name: str) -> str:
+    value, _, prevalence = name.partition("@")
     if value not in ("ppv", "npv"):
         return value
-    return f"{value.upper()} at {100 * float(share):g} % prevalence" if share else f"{value.upper()} in these cases"
+    return (
+        f"{value.upper()} at {100 * float(prevalence):g} % prevalence"
+        if prevalence
+        else f"{value.upper()} in these cases"
+    )
 
 
 def _plot_reliability(entry: Plain, state: str) -> str:
-    """Return observed against predicted as SVG, with a histogram below; ``state``: (un)calibrated."""
+    """Return an SVG reliability diagram with a histogram below; ``state`` is ``calibrated`` or ``uncalibrated``."""
     bins = entry[state]["bins"]
-    observed, low, high = np.array([one["observed"] for one in bins]).T
-    predicted = [one["predicted"] for one in bins]
+    observed, low, high = np.array([bin_entry["observed"] for bin_entry in bins]).T
+    predicted = [bin_entry["predicted"] for bin_entry in bins]
     title = _STATES[state] if "calibrated" in entry else "Not calibrated"
 
     def draw(axes: Axes) -> None:
         grid = axes.get_subplotspec().subgridspec(2, 1, height_ratios=(4, 1))
         axes.remove()
-        above, below = grid.subplots(sharex=True)
-        above.plot([0, 1], [0, 1], ":", color=INK, linewidth=1)
-        above.vlines(predicted, low, high, color=ACCENT, linewidth=1, alpha=0.6)
-        above.plot(predicted, observed, "o-", color=ACCENT, ms=5)
-        above.set(title=title, ylabel="share with the finding", xlim=(-0.02, 1.02), ylim=(-0.03, 1.03))
-        middles = [(one["bin"] + 0.5) / BINS for one in bins]
-        below.bar_label(below.bar(middles, [one["cases"] for one in bins], 0.9 / BINS, color=ACCENT), fontsize=8)
-        below.margins(y=0.35)
-        below.set(xlabel="predicted probability", ylabel="cases", yticks=[])
+        curve_axes, histogram_axes = grid.subplots(sharex=True)
+        curve_axes.plot([0, 1], [0, 1], ":", color=INK, linewidth=1)
+        curve_axes.vlines(predicted, low, high, color=ACCENT, linewidth=1, alpha=0.6)
+        curve_axes.plot(predicted, observed, "o-", color=ACCENT, ms=5)
+        curve_axes.set(title=title, ylabel="share with the finding", xlim=(-0.02, 1.02), ylim=(-0.03, 1.03))
+        bin_centres = [(bin_entry["bin"] + 0.5) / BINS for bin_entry in bins]
+        bars = histogram_axes.bar(bin_centres, [bin_entry["cases"] for bin_entry in bins], 0.9 / BINS, color=ACCENT)
+        histogram_axes.bar_label(bars, fontsize=8)
+        histogram_axes.margins(y=0.35)
+        histogram_axes.set(xlabel="predicted probability", ylabel="cases", yticks=[])
 
-    return plot(draw, f"Reliability diagram of {_name(entry)}, {state}", height=4.4)
+    return plot(draw, f"Reliability diagram of {_name_finding(entry)}, {state}", height=4.4)
 
 
-def _plot_decisions(entry: Plain) -> str:
-    curve, most = entry["decision_curve"], entry["positive"] / entry["cases"]
+def _plot_decision_curve(entry: Plain) -> str:
+    """Return an SVG plot of the net benefit against the risk threshold, beside "treat all" and "treat none"."""
+    curve = entry["decision_curve"]
+    prevalence = entry["positive"] / entry["cases"]  # the highest possible net benefit
 
     def draw(axes: Axes) -> None:
         axes.plot(curve["threshold"], curve["model"], color=ACCENT, label="follow the model")
         axes.plot(curve["threshold"], curve["treat_all"], "--", color=INK, linewidth=1, label="treat all")
         axes.axhline(0, color=INK, linewidth=1, label="treat none")
         axes.set(title="Decision curve", xlabel="risk above which you would act", ylabel="net benefit")
-        axes.set(xlim=(0, 1), ylim=(-0.2 * most, 1.1 * most))
+        axes.set(xlim=(0, 1), ylim=(-0.2 * prevalence, 1.1 * prevalence))
         axes.legend(loc="best")
 
-    return plot(draw, f"Decision curve of {_name(entry)}")
+    return plot(draw, f"Decision curve of {_name_finding(entry)}")
 
 
 def calibration_lines(entries: Sequence[Plain]) -> list[str]:
     """Return, for the console, what calibration changed and what the thresholds from validation achieve."""
     lines = []
-    for entry in (entry for entry in entries if entry.get("method", NO_FIT) != NO_FIT):
+    for entry in entries:
+        if entry.get("method", NO_FIT) == NO_FIT:
+            continue
         changes = [
             f"{name} {' -> '.join(number(entry[state][name][0]) for state in _STATES if state in entry)}"
             for name in ("ece", "brier", "slope")
         ]
-        lines.append(f"{_name(entry)}, {entry['method']}: {', '.join(changes)}")
+        lines.append(f"{_name_finding(entry)}, {entry['method']}: {', '.join(changes)}")
         for point in entry["operating_points"][:-1]:
             values = ", ".join(
                 f"{name} {number(value[0])}" for name, value in point["values"].items() if "npv" not in name

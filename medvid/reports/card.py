@@ -1,4 +1,8 @@
-"""What pages say about one prediction. ``templates/card.html`` shows it, in ``predictions.html`` and in ``serve``."""
+"""The result card of one prediction, which ``templates/card.html`` renders in ``predictions.html`` and in ``serve``.
+
+A value is "withheld" if medvid does not report it, because it would be unreliable. The kinds of `Remark` are
+``caution`` (a warning about the result), ``caveat`` (a limitation), ``finding`` and ``note``.
+"""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -20,9 +24,9 @@ from medvid_core.tasks import ends, masks_of, task_of
 
 CARD = "card.json"
 DISPLAYED = "measured.json"
-"""In the folder of a case: what the page needs to show the display of a preprocessor."""
+"""The file in a case's folder with the numbers and legend of a preprocessor's measurements; see `write_assessment`."""
 _VALUES = "values.json"
-_MOST_BARS = 8
+_MAX_PROBABILITY_BARS = 8
 _BEAT_COLUMNS = (
     "end diastole, frame",
     "end systole, frame",
@@ -40,20 +44,20 @@ _MOMENTS = {"end_diastole_frame": "end diastole", "end_systole_frame": "end syst
 
 @dataclass(frozen=True, kw_only=True)
 class Card:
-    """What a reader looks for in a prediction. It gives each reason once, in its `remarks`.
+    """The content of a result card. It is stored as ``card.json``. Each reason appears once, in `remarks`.
 
     Attributes:
-        answers: what the model says about the whole video, by title.
-        withheld_answers: the titles of those that it does not give.
-        values: the measurements that have a title, also the withheld ones.
-        probabilities: those of the likeliest classes, by output and class.
-        moments: frames worth a look, by name.
-        facts: further numbers, by title.
-        beats: the table of beats, beginning with its header; empty unless there are several.
-        classes: those of the masks.
+        answers: the predictions for the whole video, as text, by title.
+        withheld_answers: the titles of the predictions that are withheld.
+        values: the measurements that have a title, including the withheld ones.
+        probabilities: the probabilities of the likeliest classes, by output and class.
+        moments: the indices of key frames, such as end diastole, by name.
+        facts: further numbers, as text, by title.
+        beats: the table of heartbeats, beginning with its header; empty unless there are several.
+        classes: the class names of the masks.
         has_annotation: whether the overlay also shows masks that came with the video.
-        remarks: all that is said in sentences.
-        doubt: the reason that a caution gives for withholding all numbers; empty if there is none.
+        remarks: the warnings, findings and notes.
+        doubt: the reason for withholding all numbers, which a warning states; empty if there is none.
     """
 
     answers: Mapping[str, str] = field(default_factory=dict)
@@ -70,18 +74,18 @@ class Card:
 
     @property
     def cautions(self) -> list[Remark]:
-        """What speaks against this video's answers, and not against all of the model's."""
+        """The warnings about this video, without those that apply to every prediction of the model."""
         return [remark for remark in self.remarks if remark.kind == "caution" and not remark.of_model]
 
     @property
     def numbers(self) -> dict[str, str]:
-        """The answers and the values that are not withheld, without any remark, by title."""
-        given = (replace(value, remark="") for value in self.values if not value.withheld)
-        return {**self.answers, **{value.title: value.describe() for value in given}}
+        """The predictions and the values that are not withheld, as text without remarks, by title."""
+        reported = (replace(value, remark="") for value in self.values if not value.withheld)
+        return {**self.answers, **{value.title: value.describe() for value in reported}}
 
     @property
     def withheld(self) -> list[str]:
-        """The titles of the answers and the values that are withheld."""
+        """The titles of the predictions and the values that are withheld."""
         return [*self.withheld_answers, *(value.title for value in self.values if value.withheld)]
 
     @property
@@ -90,7 +94,7 @@ class Card:
         return list_colours(self.classes)
 
     def write(self, folder: Path) -> None:
-        """Keep it for the page of this command, and of later ones with the same folder."""
+        """Store the card in a case's folder, for the page of this command and of later ones with the same folder."""
         fields = asdict(self)
         if values := fields.pop("values"):
             write_json(folder / _VALUES, {"values": values})
@@ -100,7 +104,7 @@ class Card:
 
     @staticmethod
     def read(folder: Path, row: Mapping[str, str]) -> Card:
-        """Return the card in the folder of a case. Up to release 0.8.0 there is none, and its row stands in."""
+        """Read the card in a case's folder. Releases up to 0.8.0 stored none, so it is then built from the CSV row."""
         values = [Value(**value) for value in read_json(folder / _VALUES).get("values", ())]
         if stored := read_json(folder / CARD):
             remarks = [replace(Remark(**remark), cases=()) for remark in stored["remarks"]]
@@ -112,31 +116,39 @@ class Card:
         ]
         classes = read_json(folder / "masks.json").get("classes", ())
         facts = dict(read_json(folder / DISPLAYED).get("numbers", ()))
-        return Card(answers=dict(_list_answers(row, {})), values=values, facts=facts, classes=classes, remarks=remarks)
+        return Card(
+            answers=dict(_list_predictions(row, {})), values=values, facts=facts, classes=classes, remarks=remarks
+        )
 
 
-def make_assessment_card(assessment: Assessment, of_model: Sequence[Remark] = ()) -> Card:
-    """Return what pages say about a video that only a preprocessor has looked at."""
-    remarks = [*of_model, *make_remarks("caution", assessment.cautions), *make_remarks("finding", assessment.findings)]
+def make_assessment_card(assessment: Assessment, model_remarks: Sequence[Remark] = ()) -> Card:
+    """Return the card of a video that only a preprocessor has analysed, without a network."""
+    remarks = [
+        *model_remarks,
+        *make_remarks("caution", assessment.cautions),
+        *make_remarks("finding", assessment.findings),
+    ]
     values = [value for value in assessment.values if value.title]
-    return Card(values=values, facts=_read_displayed_numbers(assessment), remarks=_sort_remarks(remarks, values))
+    return Card(values=values, facts=_read_displayed_numbers(assessment), remarks=_deduplicate_remarks(remarks, values))
 
 
 def make_card(prediction: Prediction) -> Card:
-    """Return what pages say about a prediction."""
+    """Return the card of a prediction."""
     row = prediction.row
     masks = masks_of(prediction.outputs)
     beats = prediction.event_tables.get(Heartbeat.TABLE, [])
     values = [value for value in prediction.values if value.title]
-    probabilities = {name: _choose_likeliest(own) for name, own in prediction.probabilities.items()}
+    probabilities = {
+        name: _choose_likeliest(class_probabilities) for name, class_probabilities in prediction.probabilities.items()
+    }
     moments = {name: int(row[column]) for column, name in _MOMENTS.items() if column in row}
     facts = dict(
         [*_list_moments(prediction.case, moments, len(beats)), *_list_facts(prediction, row), *_list_areas(prediction)]
     )
-    remarks = _sort_remarks(prediction.remarks, values, prediction.doubt)
+    remarks = _deduplicate_remarks(prediction.remarks, values, prediction.doubt)
     return Card(
-        answers=dict(_list_answers(row, find_units(prediction))),
-        withheld_answers=list(map(_name_answer, prediction.withheld)),
+        answers=dict(_list_predictions(row, find_units(prediction))),
+        withheld_answers=list(map(_name_prediction, prediction.withheld)),
         values=values,
         probabilities=probabilities,
         moments=moments,
@@ -153,10 +165,10 @@ def find_units(prediction: Prediction) -> dict[str, str]:
     """Return the unit of each of `Prediction.numbers` by its name; empty if it is unknown."""
     numbers = prediction.numbers
     return {
-        name: gate.learnt(output, place, numbers[name]).unit
+        name: gate.learnt(output, index, numbers[name]).unit
         for output in prediction.outputs
         if task_of(output).numeric
-        for place, name in enumerate(ends(output))
+        for index, name in enumerate(ends(output))
         if name in numbers
     }
 
@@ -176,25 +188,25 @@ def _is_empty(cell: object) -> bool:
     return cell in (None, "") or (isinstance(cell, float) and math.isnan(cell))
 
 
-def _format(cell: object) -> str:
+def _format_cell(cell: object) -> str:
     return f"{cell:.4g}" if isinstance(cell, float) else str(cell)
 
 
-def _list_answers(row: Mapping[str, Any], units: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield the title and the text of each answer that is not withheld; any task names them in its columns."""
+def _list_predictions(row: Mapping[str, Any], units: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the title and text of each prediction that is not withheld, from the ``predicted/…`` columns of a row."""
     for column, cell in row.items():
         kind, _, name = column.partition("/")
         if kind == "predicted" and not _is_empty(cell) and not row.get(f"withheld/{name}"):
-            yield _name_answer(name), f"{_format(cell)} {units.get(name, '')}".rstrip()
+            yield _name_prediction(name), f"{_format_cell(cell)} {units.get(name, '')}".rstrip()
     if not _is_empty(row.get("lesion_count")):
         yield "Lesions found", str(row["lesion_count"])
 
 
-def _name_answer(name: str) -> str:
+def _name_prediction(name: str) -> str:
     return f"Predicted {name.replace('/', ', ')}"
 
 
-def _list_moments(case: Case, moments: Mapping[str, int], beats: int) -> Iterator[tuple[str, str]]:
+def _list_moments(case: Case, moments: Mapping[str, int], num_beats: int) -> Iterator[tuple[str, str]]:
     """Yield the frames of end diastole and end systole with their origin, if the ventricle was measured."""
     if not moments:
         return
@@ -202,9 +214,9 @@ def _list_moments(case: Case, moments: Mapping[str, int], beats: int) -> Iterato
         origin = "named by the data (ed_frame and es_frame), and not found by the model"
     else:
         origin = "found where the model's outline of the ventricle is largest and smallest, and not in an ECG"
-    of_beat = "; they are those of the beat nearest to the mean" if beats > 1 else ""
+    beat_note = "; they are those of the beat nearest to the mean" if num_beats > 1 else ""
     frames = " and ".join(map(str, moments.values()))
-    yield "End diastole, end systole", f"frames {frames}, counted from 0; {origin}{of_beat}"
+    yield "End diastole, end systole", f"frames {frames}, counted from 0; {origin}{beat_note}"
 
 
 def _format_beat(beat: Mapping[str, Any]) -> list[Any]:
@@ -214,31 +226,37 @@ def _format_beat(beat: Mapping[str, Any]) -> list[Any]:
 
 
 def _choose_likeliest(probabilities: Mapping[str, float]) -> dict[str, float]:
-    known = [label for label, probability in probabilities.items() if not math.isnan(probability)]
-    return {
-        label: probabilities[label] for label in sorted(known, key=lambda label: -probabilities[label])[:_MOST_BARS]
-    }
+    """Return the classes with the highest probabilities, in descending order."""
+    labels = [label for label, probability in probabilities.items() if not math.isnan(probability)]
+    labels.sort(key=lambda label: -probabilities[label])
+    return {label: probabilities[label] for label in labels[:_MAX_PROBABILITY_BARS]}
 
 
 def _list_facts(prediction: Prediction, row: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    doubt = prediction.doubt
-    in_doubt = [name for name, reason in prediction.withheld.items() if reason == doubt]
-    in_doubt += [value.title for value in prediction.values if doubt and value.title and value.withheld == doubt]
-    if in_doubt:
-        yield "Withheld for the caution", ", ".join(in_doubt)
+    """Yield the title and text of the further details: withheld values, scores, intervals, decisions and quality."""
+    common_reason = prediction.doubt
+    withheld_titles = [name for name, reason in prediction.withheld.items() if reason == common_reason]
+    withheld_titles += [
+        value.title for value in prediction.values if common_reason and value.title and value.withheld == common_reason
+    ]
+    if withheld_titles:
+        yield "Withheld for the caution", ", ".join(withheld_titles)
     for column, cell in row.items():
         kind, _, name = column.partition("/")
         if _is_empty(cell):
             continue
         if kind in ("score", "highest_score", "alarm"):
-            yield f"{kind.capitalize().replace('_', ' ')} {name.replace('/', ', ')}", _format(cell)
+            yield f"{kind.capitalize().replace('_', ' ')} {name.replace('/', ', ')}", _format_cell(cell)
         elif kind == "lower":
-            yield f"90 % interval of {name}", f"{_format(cell)} to {_format(row[f'upper/{name}'])}"
+            yield f"90 % interval of {name}", f"{_format_cell(cell)} to {_format_cell(row[f'upper/{name}'])}"
         elif kind == "days_ahead":
-            yield "Days after the last measurement", _format(cell)
+            yield "Days after the last measurement", _format_cell(cell)
     for output in dict.fromkeys(decision.output for decision in prediction.decisions):
-        yield f"Decision on {output}", "\n".join(str(each) for each in prediction.decisions if each.output == output)
-    if prediction.quality and row.get("lesion_count") != 0:  # the estimate cannot tell whether a lesion was missed
+        yield (
+            f"Decision on {output}",
+            "\n".join(str(decision) for decision in prediction.decisions if decision.output == output),
+        )
+    if prediction.quality and row.get("lesion_count") != 0:  # the estimate cannot detect a missed lesion
         yield (
             "Estimated Dice",
             f"{prediction.quality.dice:.2f}, where 1 is a perfect outline; judged from the masks alone",
@@ -250,31 +268,37 @@ def _list_facts(prediction: Prediction, row: Mapping[str, Any]) -> Iterator[tupl
 def _list_areas(prediction: Prediction) -> Iterator[tuple[str, str]]:
     """Yield the smallest and the largest area of each organ, in the frames that show it."""
     for name, areas in prediction.organ_areas.items():
-        found = areas[areas > 0]
-        if not len(found):
+        visible_areas = areas[areas > 0]
+        if not len(visible_areas):
             yield f"Area of {name}", "not found"
             continue
-        where = f", in {len(found)} of {counted(len(areas), 'frame')}" if len(found) < len(areas) else ""
-        extent = f"{found.min():,.0f} to {found.max():,.0f}" if len(found) > 1 else f"{found[0]:,.0f}"
-        yield f"Area of {name}", f"{extent} {prediction.area_unit}{where}"
+        frame_note = (
+            f", in {len(visible_areas)} of {counted(len(areas), 'frame')}" if len(visible_areas) < len(areas) else ""
+        )
+        extent = (
+            f"{visible_areas.min():,.0f} to {visible_areas.max():,.0f}"
+            if len(visible_areas) > 1
+            else f"{visible_areas[0]:,.0f}"
+        )
+        yield f"Area of {name}", f"{extent} {prediction.area_unit}{frame_note}"
 
 
-def _sort_remarks(remarks: Sequence[Remark], values: Sequence[Value], doubt: str = "") -> list[Remark]:
-    """Return each remark once, but not those that repeat the values, or the ``doubt`` of a caution.
+def _deduplicate_remarks(remarks: Sequence[Remark], values: Sequence[Value], common_reason: str = "") -> list[Remark]:
+    """Return each remark once, without those that repeat the values or the ``common_reason`` for withholding them.
 
-    Findings also hold the cautions, the caveats and the reasons of single values. These get their own kinds here.
+    The findings also contain the warnings and the reasons of single values. These get their proper kinds here.
     """
-    of_values = make_remarks("caution", (value.caution for value in values))
-    of_values += make_remarks("caveat", (caveat for value in values for caveat in value.caveats))
+    value_remarks = make_remarks("caution", (value.caution for value in values))
+    value_remarks += make_remarks("caveat", (caveat for value in values for caveat in value.caveats))
     reasons = [value.withheld for value in values if value.withheld]
-    kept = []
+    selected = []
     for remark in remarks:
-        if doubt and doubt in remark.text and not remark.withholds:
+        if common_reason and common_reason in remark.text and not remark.withholds:
             continue
-        if remark.text.startswith(SUMMARY):  # the values stand above it
+        if remark.text.startswith(SUMMARY):  # the card already shows these values
             continue
         if remark.kind == "finding" and any(reason in remark.text for reason in reasons):
-            kept.append(replace(remark, kind="caveat"))
-        elif all(remark.text != other.text for other in of_values):
-            kept.append(remark)
-    return list(dict.fromkeys([*kept, *of_values]))
+            selected.append(replace(remark, kind="caveat"))
+        elif all(remark.text != other.text for other in value_remarks):
+            selected.append(remark)
+    return list(dict.fromkeys([*selected, *value_remarks]))

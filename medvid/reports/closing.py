@@ -1,4 +1,4 @@
-"""The small table with which a training, an evaluation or a cross-validation ends on the console."""
+"""The summary of results that a training run or an evaluation prints to the console at its end."""
 
 import math
 import sys
@@ -10,10 +10,10 @@ from medvid.evaluation.results import SMALL
 from medvid.evaluation.scored import Scored
 from medvid.formatting import counted, joined, number
 from medvid.reports.breakdown import in_lines, looked_at
-from medvid.reports.overview import count_digits, leave_out_classes, list_left_out, list_titles
+from medvid.reports.overview import exclude_classes, get_column_decimals, list_absent_classes, list_titles
 from medvid.reports.render.tables import as_plain_text
 from medvid.reports.result_tables import tabulate_overview
-from medvid.reports.rundata import RunData, run_data
+from medvid.reports.rundata import RunData, collect_run_data
 from medvid.reports.summary import describe_numbers, list_cautions
 from medvid.runs.cautions import POSITION_CAUTION
 from medvid.runs.flaws import Flaw, read_flaws
@@ -23,15 +23,19 @@ from medvid_core.errors import quoted
 _VOLUMES = ("ejection-fraction/edv", "ejection-fraction/esv")
 
 
-def say_closing(scored: Scored, page: Path, breakdowns: Sequence[Breakdown] = ()) -> None:
-    """Show the result, where its page is and, after training, how to use the model."""
-    progress, run = scored.progress, run_data(scored)
+def log_final_summary(scored: Scored, page: Path, breakdowns: Sequence[Breakdown] = ()) -> None:
+    """Log the result, the path of its page and, after training, the command that uses the model."""
+    progress = scored.progress
+    run = collect_run_data(scored)
     if POSITION_CAUTION in (scored.record.get("warnings") or ()):
         progress.say(f"\ncaution  {POSITION_CAUTION}", "closing")
-    if hasattr(sys.stdout, "isatty") and sys.stdout.isatty():  # all metrics side by side would be too wide
-        for lines in filter(None, (*(in_lines(each, most_metrics=1) for each in breakdowns), looked_at(breakdowns))):
-            progress.say("\n".join(["", *lines]), "closing")
-    _say_result(progress, run)
+    if hasattr(sys.stdout, "isatty") and sys.stdout.isatty():
+        # Only the first metric: all of them side by side would be too wide for a terminal.
+        tables = [in_lines(breakdown, 1) for breakdown in breakdowns]
+        for lines in (*tables, looked_at(breakdowns)):
+            if lines:
+                progress.say("\n".join(["", *lines]), "closing")
+    _log_result(progress, run)
     progress.say(f"report   {page}", "closing")
     if scored.trained:
         progress.say(f"predict  medvid-run predict {quoted(scored.folder)} VIDEO", "closing")
@@ -39,36 +43,41 @@ def say_closing(scored: Scored, page: Path, breakdowns: Sequence[Breakdown] = ()
         progress.say(f"outline  {command}", "closing")
 
 
-def _say_result(progress: Progress, run: RunData) -> None:
-    """Show the numbers of the report's first screen beside the strongest baseline, and what limits their meaning."""
-    name, remarks = run.headline, []
-    if absent := list_left_out(run):
-        over_all = f"over all classes, {name} is {number(run.result(name))}"
-        remarks.append(f"note     the table leaves out {joined(absent)}, which no scored case shows; {over_all}")
-        run = leave_out_classes(run, absent)
+def _log_result(progress: Progress, run: RunData) -> None:
+    """Log the report's overview table beside the strongest baseline, followed by the warnings and notes."""
+    name = run.headline
+    remarks = []
+    if absent := list_absent_classes(run):
+        overall_value = f"over all classes, {name} is {number(run.result(name))}"
+        remarks.append(f"note     the table leaves out {joined(absent)}, which no scored case shows; {overall_value}")
+        run = exclude_classes(run, absent)
     results = run.results
-    best = results.strongest_baseline
+    strongest_baseline = results.strongest_baseline
     patients = results.patients
     titles = {column: title for column, title in list_titles(run).items() if column not in _VOLUMES}
     noun = f"{run.record.get('split') or ''} case".removeprefix("all").strip()
-    table = tabulate_overview(results, titles, count_digits(run), noun)
+    table = tabulate_overview(results, titles, get_column_decimals(run), noun)
     progress.say(f"\n{as_plain_text(table, progress.console.width)}\n", "closing")
     if run.live:
         progress.say(f"live     {name} {number(run.live.get(name, math.nan))} without looking ahead", "closing")
-    others = [row for key, row in results.baselines.items() if key in ("position", "single-frames") and row is not best]
+    others = [
+        row
+        for key, row in results.baselines.items()
+        if key in ("position", "single-frames") and row is not strongest_baseline
+    ]
     if scores := [f"{row.label} {number(row[name].value)}" for row in others if row[name].is_defined]:
         progress.say(f"weaker   {'; '.join(scores)}", "closing")
-    if best:
+    if strongest_baseline:
         fitted = ", fitted to these very cases" if "baselines_fitted_to" in run.record else ""
-        progress.say(f"baseline {best.label}{fitted}", "closing")
+        progress.say(f"baseline {strongest_baseline.label}{fitted}", "closing")
     if math.isnan(run.result(name)):
         remarks.append(f"caution  {name} is undefined on these cases: the report says why")
-    elif best and (doubt := results.doubt_lead(results.rows[0], best)):
-        remarks.append(f"caution  the model {doubt} this baseline")
+    elif strongest_baseline and (weak_lead := results.doubt_lead(results.rows[0], strongest_baseline)):
+        remarks.append(f"caution  the model {weak_lead} this baseline")
     if 0 < patients < SMALL:
         remarks.append(f"caution  a result on only {counted(patients, 'patient')} is a rough estimate at best")
-    said_with_scores = read_flaws(run.record).get(Flaw.MODEL_LABELLED, ())
-    remarks += [f"caution  {caution}" for caution in list_cautions(run) if caution not in said_with_scores]
+    already_logged = read_flaws(run.record).get(Flaw.MODEL_LABELLED, ())
+    remarks += [f"caution  {warning}" for warning in list_cautions(run) if warning not in already_logged]
     if caveat := run.record.get("caveat"):
         remarks.append(f"note     {caveat}")
     remarks += [f"note     {sentence}" for sentence in describe_numbers(run)]

@@ -13,34 +13,34 @@ from medvid.measuring.reasons import BY_CAMUS
 from medvid.reports.names import name_measured
 from medvid.reports.playback import render_playback
 from medvid.reports.render.draw import as_webp, data_uri
-from medvid.reports.render.video import read_picture
+from medvid.reports.render.video import read_video_frame
 from medvid.reports.rundata import RunData
 
-BUDGET = 3_000_000
-"""Maximum bytes of videos and stills in the page, before base64 turns three into four: it stays below 5 MB."""
+MAX_EMBEDDED_BYTES = 3_000_000
+"""Maximum bytes of videos and stills in the page. Base64 adds a third, so the page stays below 5 MB."""
 
 Entry = Mapping[str, Any]
 """A case in ``overlays/index.json``."""
-Picture = tuple[str, str]
+CaptionedImage = tuple[str, str]
 """A ``data:`` URL and its caption."""
 
 
 @dataclass(frozen=True)
-class Clip:
+class ExampleCase:
     """One of the best or worst cases, as the page shows it. Whatever it lacks is empty.
 
     Attributes:
         case_id: its id.
         rank: ``best`` or ``worst``, if there are several cases.
         result: the prediction, and the value by which it was chosen.
-        measurements: what is measured in the predicted and in the drawn masks.
+        measurements: the quantities measured in the predicted and in the annotated masks.
         has_masks: whether its video shows masks, or else captions.
         playback: the HTML of its timelines with their video.
-        video: the address of its overlay video.
-        shape: the width of that video over its height.
-        still: the address of a strip of its frames.
-        extent: which frames the video shows, and how fast.
-        problem: why it could not be drawn.
+        video: the URL of its overlay video.
+        shape: the aspect ratio (width over height) of that video.
+        still: the URL of a strip of its frames.
+        extent: a description of which frames the video shows, and how fast.
+        problem: why it could not be rendered.
     """
 
     case_id: str
@@ -57,11 +57,11 @@ class Clip:
 
 
 class _Embedder:
-    """Turns the files in ``overlays/`` into ``data:`` URLs. One that is missing or exceeds the budget gives none."""
+    """Converts the files in ``overlays/`` to ``data:`` URLs. A file that is missing or exceeds the budget gives ""."""
 
     def __init__(self, run: RunData) -> None:
         self.run = run
-        self.bytes_left = BUDGET
+        self.bytes_left = MAX_EMBEDDED_BYTES
 
     def embed_playback(self, entry: Entry) -> str:
         if not (path := _locate(self.run, entry.get("timeline"))):
@@ -71,36 +71,39 @@ class _Embedder:
     def embed_file(self, name: object) -> str:
         if not (path := _locate(self.run, name)):
             return ""
-        return self._spend(path.read_bytes(), "video/webm" if path.suffix == ".webm" else "image/jpeg")
+        return self._embed_within_budget(path.read_bytes(), "video/webm" if path.suffix == ".webm" else "image/jpeg")
 
     def embed_still(self, name: object) -> str:
         if not (path := _locate(self.run, name)):
             return ""
         try:
             with Image.open(path) as image:
-                return self._spend(as_webp(image), "image/webp")
+                return self._embed_within_budget(as_webp(image), "image/webp")
         except OSError, ValueError:
             return ""
 
-    def _spend(self, content: bytes, kind: str) -> str:
+    def _embed_within_budget(self, content: bytes, media_type: str) -> str:
         if not content or len(content) > self.bytes_left:
             return ""
         self.bytes_left -= len(content)
-        return data_uri(content, kind)
+        return data_uri(content, media_type)
 
 
-def list_clips(run: RunData) -> list[Clip]:
+def list_clips(run: RunData) -> list[ExampleCase]:
     """Return the best and the worst cases. The budget goes to timelines first, then to stills, and last to videos."""
     embedder = _Embedder(run)
     playbacks = [embedder.embed_playback(entry) for entry in run.overlays]
-    # A playback has the video with captions already.
-    files = [entry if _has_masks(entry) or not own else {} for entry, own in zip(run.overlays, playbacks, strict=True)]
+    # A case without masks needs no other files if it has a playback, which includes the captioned video.
+    files = [
+        entry if _has_masks(entry) or not playback else {}
+        for entry, playback in zip(run.overlays, playbacks, strict=True)
+    ]
     stills = [embedder.embed_still(entry.get("still")) for entry in files]
     clips = []
-    for entry, own_files, playback, still in zip(run.overlays, files, playbacks, stills, strict=True):
+    for entry, case_files, playback, still in zip(run.overlays, files, playbacks, stills, strict=True):
         is_still = entry.get("frames") == 1 and bool(still)
-        first_frame = None if is_still else _read_frame(run, own_files, 0)
-        clip = Clip(
+        first_frame = None if is_still else _read_frame(run, case_files, 0)
+        clip = ExampleCase(
             case_id=entry.get("case_id", ""),
             rank=entry.get("kind", "") if len(run.scored) > 1 else "",
             result=_describe_result(entry),
@@ -117,15 +120,19 @@ def list_clips(run: RunData) -> list[Clip]:
     return clips
 
 
-def list_extremes(run: RunData) -> list[Picture]:
+def list_extremes(run: RunData) -> list[CaptionedImage]:
     """Return one frame of the best case and one of the worst, for the first screen."""
-    pictures = []
+    images = []
     for rank in ("best", "worst"):
         entry = next((entry for entry in run.overlays if entry.get("kind") == rank), {})
         if frame := _read_frame(run, entry, entry.get("poster", 0)):
-            words = [rank.capitalize() if len(run.scored) > 1 else "", entry.get("phase"), _describe_result(entry)]
-            pictures.append((data_uri(as_webp(frame), "image/webp"), " · ".join(filter(None, words))))
-    return pictures
+            caption_phrases = [
+                rank.capitalize() if len(run.scored) > 1 else "",
+                entry.get("phase"),
+                _describe_result(entry),
+            ]
+            images.append((data_uri(as_webp(frame), "image/webp"), " · ".join(filter(None, caption_phrases))))
+    return images
 
 
 def _has_masks(entry: Entry) -> bool:
@@ -141,36 +148,48 @@ def _locate(run: RunData, name: object) -> Path | None:
 
 
 def _read_frame(run: RunData, entry: Entry, frame: int) -> Image.Image | None:
-    return read_picture(path, frame) if (path := _locate(run, entry.get("video"))) else None
+    path = _locate(run, entry.get("video"))
+    return read_video_frame(path, frame) if path else None
 
 
 def _list_measurements(run: RunData, case_id: str) -> list[str]:
+    """Return a line for each quantity of a case, with its predicted and its true value."""
     row = next((row for row in run.rows if row.get("case_id") == case_id), {})
     lines = []
-    for column in (column for column in row if column.endswith("/true") and "/biplane" not in column):
-        drawn = as_float(row[column])
+    for column in row:
+        if not column.endswith("/true") or "/biplane" in column:
+            continue
+        true_value = as_float(row[column])
         predicted = as_float(row.get(column.removesuffix("true") + "predicted"))
-        if not math.isnan(drawn) and not column.startswith(BY_CAMUS):
+        if not math.isnan(true_value) and not column.startswith(BY_CAMUS):
             name = name_measured(run, column.removesuffix("/true"))
-            answer = "prediction withheld" if math.isnan(predicted) else f"{number(predicted, 1)} predicted"
-            lines.append(f"{name}: {answer}, {number(drawn, 1)} drawn")
+            prediction = "prediction withheld" if math.isnan(predicted) else f"{number(predicted, 1)} predicted"
+            lines.append(f"{name}: {prediction}, {number(true_value, 1)} drawn")
     return lines
 
 
 def _describe_result(entry: Entry) -> str:
-    words = list(entry.get("words") or ())
+    phrases = list(entry.get("words") or ())
     value = as_float(entry.get("value"))
     if _has_masks(entry) or not math.isnan(value):
-        words.append(f"{metric_name(entry.get('metric', ''))} {number(value)}")
-    return " · ".join(words)
+        phrases.append(f"{metric_name(entry.get('metric', ''))} {number(value)}")
+    return " · ".join(phrases)
 
 
 def _describe_extent(entry: Entry) -> str:
-    frames, shown, first = (int(entry.get(key) or 0) for key in ("frames", "frames_shown", "first_frame"))
-    if not shown:
+    """Describe which frames of the recording the overlay video shows, and at which frame rate."""
+    num_frames = int(entry.get("frames") or 0)
+    num_shown = int(entry.get("frames_shown") or 0)
+    first = int(entry.get("first_frame") or 0)
+    if not num_shown:
         return ""
-    part = "all" if shown == frames else f"frames {first} to {first + shown - 1} of"
+    selection = "all" if num_shown == num_frames else f"frames {first} to {first + num_shown - 1} of"
     fps = as_float(entry.get("fps"))
     fps_shown = as_float(entry.get("fps_shown"))
-    recorded = "frame rate unknown, " if math.isnan(fps) else f"recorded at {fps:.3g}, " if fps != fps_shown else ""
-    return f"{part} {counted(frames, 'frame')}; {recorded}shown at {fps_shown:.3g} frames per second"
+    if math.isnan(fps):
+        recorded = "frame rate unknown, "
+    elif fps != fps_shown:
+        recorded = f"recorded at {fps:.3g}, "
+    else:
+        recorded = ""
+    return f"{selection} {counted(num_frames, 'frame')}; {recorded}shown at {fps_shown:.3g} frames per second"

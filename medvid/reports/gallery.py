@@ -1,4 +1,4 @@
-"""The page of ``predict``: every video with its overlay, numbers and remarks, those to check first."""
+"""The HTML page of ``predict``: every video with its overlay, numbers and remarks. Cases with warnings come first."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -16,7 +16,7 @@ from medvid.reports.assessment import CURVES, render_assessment
 from medvid.reports.biplane import write_biplane
 from medvid.reports.card import Card
 from medvid.reports.playback import (
-    FULL_PICTURE,
+    FULL_IMAGE,
     PLAIN_POSTER,
     POSTER,
     TIMELINE,
@@ -30,10 +30,10 @@ from medvid.reports.render.pages import render
 from medvid_core.io.files import write_text
 from medvid_core.remarks import Remark
 
-MOST_VIDEO_BYTES = 10**8
-"""Of all videos in a single file. The cases that come last on the page keep only their pictures."""
+MAX_VIDEO_BYTES = 10**8
+"""The total size of the videos embedded in a single-file page. Cases beyond it keep only their still images."""
 
-_MOST_PLAYERS = 60
+_MAX_PLAYERS = 60
 """Browsers limit the players in a page. Further videos are loaded by a click."""
 _MEDIA_TYPES = {".webm": "video/webm", ".mp4": "video/mp4", ".jpg": "image/jpeg", ".svg": "image/svg+xml"}
 _CURVES = {
@@ -45,21 +45,21 @@ _LINKS = {
     "segments.csv": "table of segments",
     "frames.csv": "values of each frame",
     VIDEO: "video in full size",
-    FULL_PICTURE: "picture in full size",
+    FULL_IMAGE: "picture in full size",
 }
 
 
 @dataclass(frozen=True)
-class _Case:
+class _GalleryCase:
     """What the page shows of a case.
 
     Attributes:
-        number: its place in the table.
-        player: None if it has no picture, or if its timelines have their own player.
-        shape: the width of the player's picture over its height.
-        is_loaded: whether its videos are ready before a click.
-        curves: the address of each plot, by its description.
-        links: the address of each further file, by the words of its link.
+        number: its index among the rows of ``predictions.csv``.
+        player: None if it has no image, or if its timelines have a player of their own.
+        shape: the aspect ratio (width over height) of the player.
+        is_loaded: whether its videos are loaded without a click.
+        curves: the URL of each plot, by its description.
+        links: the URL of each further file, by the text of its link.
     """
 
     number: int
@@ -73,16 +73,16 @@ class _Case:
     links: Mapping[str, str]
 
 
-class _Media:
-    """Gives the page its pictures and videos: as links or, for a single file, as their content."""
+class _MediaLocator:
+    """Provides the URLs of images and videos: relative links or, for a single-file page, ``data:`` URLs."""
 
     def __init__(self, is_embedded: bool) -> None:
         self.is_embedded = is_embedded
-        self.room = MOST_VIDEO_BYTES
-        self.has_left_out_videos = False
+        self.bytes_left = MAX_VIDEO_BYTES
+        self.has_skipped_videos = False
 
     def locate(self, folder: Path, name: str) -> str:
-        """Return the address of a file of a case; empty if it is missing, or if there is no room for it."""
+        """Return the URL of a case's file; empty if it is missing, or if a video exceeds the remaining budget."""
         file = folder / Path(name).name
         if not file.is_file():
             return ""
@@ -90,10 +90,10 @@ class _Media:
             return f"{quote(folder.name)}/{quote(file.name)}"
         media_type = _MEDIA_TYPES[file.suffix]
         if media_type.startswith("video/"):
-            if file.stat().st_size > self.room:
-                self.has_left_out_videos = True
+            if file.stat().st_size > self.bytes_left:
+                self.has_skipped_videos = True
                 return ""
-            self.room -= file.stat().st_size
+            self.bytes_left -= file.stat().st_size
         return data_uri(file.read_bytes(), media_type)
 
 
@@ -109,12 +109,12 @@ def write_gallery(
     """Write ``predictions.html``, or the page of another ``kind`` of result.
 
     Args:
-        folder: holds the folders of the cases.
-        rows: those of ``predictions.csv``.
+        folder: the output folder, which holds one subfolder per case.
+        rows: the rows of ``predictions.csv``.
         unread: by case id, why a video has no prediction.
-        kind: what a folder holds.
-        about: sentences on the model.
-        single_file: whether the page holds its pictures and videos, and links to no file.
+        kind: what each subfolder holds. It names the page.
+        about: sentences that describe the model.
+        single_file: whether the page embeds its images and videos, and links to no file.
     """
     cards = [Card.read(folder / row["folder"], row) for row in rows]
     models = list(dict.fromkeys(row["model"] for row in rows if "model" in row))
@@ -123,23 +123,23 @@ def write_gallery(
             replace(card, facts={**card.facts, "Model": row["model"]}) for card, row in zip(cards, rows, strict=True)
         ]
         about = ["These cases were predicted by several models. Each case names its own."]
-    order = sorted(
-        range(len(rows)), key=lambda n: (not cards[n].cautions, -float(rows[n].get("lesion_confidence") or 0))
-    )
-    media = _Media(single_file)
+    # Cases with warnings come first, and then those with the most confident lesions.
+    confidences = [float(row.get("lesion_confidence") or 0) for row in rows]
+    order = sorted(range(len(rows)), key=lambda index: (not cards[index].cautions, -confidences[index]))
+    media = _MediaLocator(single_file)
     cases = [
-        _gather_case(number, folder, rows[number], cards[number], media, is_loaded=place < _MOST_PLAYERS)
-        for place, number in enumerate(order)
+        _gather_case(index, folder, rows[index], cards[index], media, is_loaded=position < _MAX_PLAYERS)
+        for position, index in enumerate(order)
     ]
     merged = _find_shared_remarks(cases)
     notes = [f"No {kind} for {line}" for line in describe_failures(unread)]
     if single_file and unread:  # the names and paths of files that cannot be read may be those of patients
         notes = [f"No {kind} for {counted(len(unread), 'further case')}, which could not be used."]
-    if media.has_left_out_videos:
-        notes.append(f"Some cases have only their pictures here: a page holds {MOST_VIDEO_BYTES // 10**6} MB of video.")
+    if media.has_skipped_videos:
+        notes.append(f"Some cases have only their pictures here: a page holds {MAX_VIDEO_BYTES // 10**6} MB of video.")
     subtitle = f"model {', '.join(models)}" if models else ""
-    if counts := [int(row["lesion_count"]) for row in rows if row.get("lesion_count")]:
-        subtitle += f" · lesions were found in {sum(map(bool, counts))} of {counted(len(counts), 'case')}"
+    if lesion_counts := [int(row["lesion_count"]) for row in rows if row.get("lesion_count")]:
+        subtitle += f" · lesions were found in {sum(map(bool, lesion_counts))} of {counted(len(lesion_counts), 'case')}"
     page = render(
         "medvid/reports/templates/predictions.html",
         kind=kind,
@@ -155,26 +155,33 @@ def write_gallery(
         timelines=any(case.timelines for case in cases),
         loads_files=not single_file,
     )
-    write_text(path := folder / f"{kind}s.html", page)
+    path = folder / f"{kind}s.html"
+    write_text(path, page)
     return path
 
 
 def _list_titles(cards: Sequence[Card]) -> list[str]:
-    """Return the columns of the table: what some case has; also what is withheld, unless a sound case has a value."""
+    """Return the columns of the overview table: every number that some case has.
+
+    Withheld numbers get a column too if there would be no other, or if every case has a warning.
+    """
     titles = [title for card in cards for title in card.numbers]
     if not titles or all(card.cautions for card in cards):
         titles += [title for card in cards for title in card.withheld]
     return list(dict.fromkeys(titles))
 
 
-def _find_shared_remarks(cases: Sequence[_Case]) -> list[Remark]:
-    """Return the remarks on the model or on several cases, cautions first. A finding stays with its case."""
+def _find_shared_remarks(cases: Sequence[_GalleryCase]) -> list[Remark]:
+    """Return the remarks on the model or on several cases, warnings first. A finding stays with its case."""
     merged = merge_remarks((case.name, case.card.remarks) for case in cases)
     shared = [remark for remark in merged if remark.of_model or (len(remark.cases) > 1 and remark.kind != "finding")]
     return sorted(shared, key=lambda remark: (remark.kind != "caution", remark.kind == "note"))
 
 
-def _gather_case(number: int, out: Path, row: Mapping[str, str], card: Card, media: _Media, is_loaded: bool) -> _Case:
+def _gather_case(
+    number: int, out: Path, row: Mapping[str, str], card: Card, media: _MediaLocator, is_loaded: bool
+) -> _GalleryCase:
+    """Collect the media and links of one case from its folder."""
     folder = out / row["folder"]
     locate = cache(partial(media.locate, folder))
     is_still = row.get("frames") == "1"
@@ -188,7 +195,7 @@ def _gather_case(number: int, out: Path, row: Mapping[str, str], card: Card, med
             shape = round(poster.width / poster.height, 3)
     tables = sorted(path for path in folder.glob("*.csv") if path.name not in (*_LINKS, "prediction.csv"))
     links = {} if media.is_embedded else {path.name: f"table of {path.stem}" for path in tables} | _LINKS
-    return _Case(
+    return _GalleryCase(
         number=number,
         name=row["case_id"],
         card=card,
@@ -197,5 +204,5 @@ def _gather_case(number: int, out: Path, row: Mapping[str, str], card: Card, med
         is_loaded=is_loaded,
         timelines=timelines,
         curves={alt: locate(name) for name, alt in _CURVES.items() if locate(name)},
-        links={words: locate(name) for name, words in links.items() if locate(name)},
+        links={link_text: locate(name) for name, link_text in links.items() if locate(name)},
     )

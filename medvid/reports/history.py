@@ -1,4 +1,4 @@
-"""How a run was made, as names and values for its report. The records of older runs may lack any entry."""
+"""The provenance of a run, as (name, value) pairs for its report. The records of older runs may lack any entry."""
 
 import json
 from collections.abc import Mapping
@@ -11,26 +11,30 @@ from medvid_core.errors import quoted
 
 Facts = list[tuple[str, object]]
 
-_PRECISION = {"no": "float32", "bf16": "bfloat16 and float32, mixed", "fp16": "float16 and float32, mixed"}
-_PARTS = {"train": "training", "val": "validation", "test": "test"}
+_PRECISION_NAMES = {"no": "float32", "bf16": "bfloat16 and float32, mixed", "fp16": "float16 and float32, mixed"}
+_SPLIT_NAMES = {"train": "training", "val": "validation", "test": "test"}
 
 
 def describe_training(run: RunData) -> list[str]:
-    """Return a few words each on the tasks, the weights, the size, the data and the time."""
-    model = _get_group(run, "model")
-    data = _get_group(run, "dataset")
+    """Return short phrases on the tasks, initial weights, model size, data and training time."""
+    model = _get_section(run, "model")
+    data = _get_section(run, "dataset")
     phrases = [f"{output.name}: {output.task.replace('_', ' ')}" for output in run.outputs if run.others]
     if preset := run.record.get("preset"):
         phrases.append(f"preset {preset}")
     phrases.append(f"weights: {initial_weights(run.record.get('weights'), run.record)['name']}")
-    if size := model.get("parameters"):
-        phrases.append(f"{size / 1e6:.2f} M parameters" if size >= 1e5 else f"{size / 1e3:.1f} k parameters")
-    if counts := {part: count for part, count in (data.get("cases") or {}).items() if count}:
-        cases = " + ".join(f"{count} {_PARTS.get(part, part)}" for part, count in counts.items())
+    if num_parameters := model.get("parameters"):
+        phrases.append(
+            f"{num_parameters / 1e6:.2f} M parameters"
+            if num_parameters >= 1e5
+            else f"{num_parameters / 1e3:.1f} k parameters"
+        )
+    if counts := {split: count for split, count in (data.get("cases") or {}).items() if count}:
+        cases = " + ".join(f"{count} {_SPLIT_NAMES.get(split, split)}" for split, count in counts.items())
         phrases.append(f"{cases} {'videos' if run.record.get('studies') else 'cases'}")
     if omitted := data.get("omitted"):
-        read = " + ".join(str(count - omitted[part]) for part, count in counts.items())
-        phrases.append(f"of which the run has read {read}")
+        read_counts = " + ".join(str(count - omitted[split]) for split, count in counts.items())
+        phrases.append(f"of which the run has read {read_counts}")
     if unlabelled := data.get("unlabelled"):
         phrases.append(counted(unlabelled["videos"], "unlabelled video"))
     if steps := [line["step"] for line in run.log if line.get("kind") == "train"]:
@@ -41,10 +45,13 @@ def describe_training(run: RunData) -> list[str]:
 
 
 def list_origin(run: RunData) -> Facts:
-    """Return the command, what it started from, and what it cost."""
+    """Return the command, initial weights, data, time and memory of a run."""
     record = run.record
-    model, data, weights, scan = (_get_group(run, key) for key in ("model", "dataset", "weights", "scan"))
-    best_step = _get_group(run, "best").get("step")
+    model = _get_section(run, "model")
+    data = _get_section(run, "dataset")
+    weights = _get_section(run, "weights")
+    scan = _get_section(run, "scan")
+    best_step = _get_section(run, "best").get("step")
     command = record.get("command")
     memory_mib = as_float(record.get("peak_memory_mib"))
     return [
@@ -58,29 +65,29 @@ def list_origin(run: RunData) -> Facts:
         ("training time", duration(record["seconds"]) if record.get("seconds") is not None else ""),
         ("peak memory", f"{memory_mib / 1024:.2f} GiB" if memory_mib >= 0 else ""),
         ("selective scan", f"{scan['backend']}: {scan['reason']}" if "reason" in scan else ""),
-        ("precision", _PRECISION.get(str(record.get("precision")), record.get("precision"))),
+        ("precision", _PRECISION_NAMES.get(str(record.get("precision")), record.get("precision"))),
         *((key, record.get(key)) for key in ("seed", "started", "directory")),
     ]
 
 
 def list_plan(run: RunData) -> Facts:
     """Return each choice of the automatic plan with its reason."""
-    return [(choice["topic"], choice["reason"]) for choice in _get_group(run, "plan").get("choices", ())]
+    return [(choice["topic"], choice["reason"]) for choice in _get_section(run, "plan").get("choices", ())]
 
 
 def list_details(run: RunData) -> dict[str, Facts]:
-    """Return the long lists, by their titles."""
+    """Return the long lists (origins of settings, versions, hardware, skipped cases and splits), by title."""
     groups = {
-        "Where each setting came from": _get_group(run, "origins"),
-        "Versions": {**_get_group(run, "versions"), **_get_group(run, "plugins")},
-        "Hardware": _get_group(run, "hardware"),
-        "Cases left out": _get_group(run, "dataset").get("skipped") or {},
-        "Which case is in which part": {part: ", ".join(ids) for part, ids in run.splits.items()},
+        "Where each setting came from": _get_section(run, "origins"),
+        "Versions": {**_get_section(run, "versions"), **_get_section(run, "plugins")},
+        "Hardware": _get_section(run, "hardware"),
+        "Cases left out": _get_section(run, "dataset").get("skipped") or {},
+        "Which case is in which part": {split: ", ".join(ids) for split, ids in run.splits.items()},
     }
     return {title: [(name, _as_text(value)) for name, value in group.items()] for title, group in groups.items()}
 
 
-def _get_group(run: RunData, key: str) -> Mapping[str, Any]:
+def _get_section(run: RunData, key: str) -> Mapping[str, Any]:
     group = run.record.get(key)
     return group if isinstance(group, Mapping) else {}
 

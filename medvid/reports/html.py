@@ -48,12 +48,12 @@ def write_evaluation(run: RunData, breakdowns: Sequence[Breakdown]) -> Path:
     from medvid.reports.breakdown import plot_breakdown, tabulate_breakdown  # these load torch
     from medvid.reports.calibration import render_probabilities
 
-    knows_patients = bool(run.record["dataset"]["learnt_by_the_run"])
+    has_patient_overlap = bool(run.record["dataset"]["learnt_by_the_run"])
     return _write_page(
         "evaluation.html",
         run,
-        breakdowns=[(tabulate_breakdown(each), plot_breakdown(each)) for each in breakdowns],
-        probabilities=render_probabilities(run.record.get("probabilities", ()), knows_patients),
+        breakdowns=[(tabulate_breakdown(breakdown), plot_breakdown(breakdown)) for breakdown in breakdowns],
+        probabilities=render_probabilities(run.record.get("probabilities", ()), has_patient_overlap),
     )
 
 

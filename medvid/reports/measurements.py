@@ -1,4 +1,8 @@
-"""The slope and the error by range of predicted numbers: in words, tables and ``measurements.csv``."""
+"""Proportional bias of predicted numbers, as text, tables and ``measurements.csv``.
+
+The slope of predicted on true values, and the error in each range of true values, reveal regression to the mean, which
+the overall bias hides.
+"""
 
 import dataclasses
 import math
@@ -13,95 +17,115 @@ from medvid.reports.rundata import RunData
 from medvid_core.io.tables import write_rows
 
 
-def _title(found: Measurement) -> str:
-    return f"{metric_name(found.name).replace(' error', '')} from masks" if found.from_masks else found.name
+def _format_title(measurement: Measurement) -> str:
+    return (
+        f"{metric_name(measurement.name).replace(' error', '')} from masks"
+        if measurement.from_masks
+        else measurement.name
+    )
 
 
-def _is_minor(found: Measurement) -> bool:
-    return is_minor(found.name, found.from_masks)
+def _is_minor(measurement: Measurement) -> bool:
+    return is_minor(measurement.name, measurement.from_masks)
 
 
-def _slope(found: Measurement) -> str:
-    return in_brackets(found.slope, found.low, found.high)
+def _format_slope(measurement: Measurement) -> str:
+    return in_brackets(measurement.slope, measurement.low, measurement.high)
 
 
-def measurement_lines(measurements: Sequence[Measurement]) -> list[str]:
-    """Return a line for the terminal on each number."""
-    return [
-        f"{_title(each)}: slope of predicted on true {_slope(each)}, mean absolute error {number(each.overall.mae, 2)}"
-        + (f"; by true value: {', '.join(f'{_span(r)}: {number(r.mae, 2)}' for r in each.ranges)}" * bool(each.ranges))
-        for each in measurements
-        if not _is_minor(each)
-    ]
+def format_measurements(measurements: Sequence[Measurement]) -> list[str]:
+    """Return a line for the console on each measurement, except the minor ones."""
+    lines = []
+    for measurement in measurements:
+        if _is_minor(measurement):
+            continue
+        line = f"{_format_title(measurement)}: slope of predicted on true {_format_slope(measurement)}"
+        line += f", mean absolute error {number(measurement.overall.mae, 2)}"
+        if measurement.ranges:
+            errors = [
+                f"{_format_range(value_range)}: {number(value_range.mae, 2)}" for value_range in measurement.ranges
+            ]
+            line += f"; by true value: {', '.join(errors)}"
+        lines.append(line)
+    return lines
 
 
 def measurement_warnings(measurements: Sequence[Measurement]) -> list[str]:
     """Return a warning for each number whose slope is clearly too small."""
-    distorted = [number for number in measurements if number.distortion and not _is_minor(number)]
-    return [f"{_title(number)}: {_describe_distortion(number)}" for number in distorted]
+    distorted = [measurement for measurement in measurements if measurement.distortion and not _is_minor(measurement)]
+    return [f"{_format_title(measurement)}: {_describe_distortion(measurement)}" for measurement in distorted]
 
 
 def _describe_distortion(measurement: Measurement) -> str:
-    """Say what is wrong with a slope. The lowest and the highest range are cited only if they show it too."""
+    """Describe a slope that is too flat or negative. The lowest and highest range are cited if they show it too."""
     is_reversed = measurement.distortion == "reversed"
     claim = "predictions fall as the true value rises" if is_reversed else "predictions rise less than the true value"
-    by_slope = f"{claim}. The slope of predicted on true is {_slope(measurement)}, not 1."
+    by_slope = f"{claim}. The slope of predicted on true is {_format_slope(measurement)}, not 1."
     if not measurement.ranges:
         return by_slope
-    low, high = measurement.ranges[0], measurement.ranges[-1]
+    low = measurement.ranges[0]
+    high = measurement.ranges[-1]
     mean = measurement.overall.true
+    # Enough decimals to show three significant digits of the smaller distance from the mean.
     decimals = 2 - math.floor(math.log10(min(mean - low.true, high.true - mean) or 1))
 
-    def show(value: float) -> str:
+    def format_value(value: float) -> str:
         return f"{round(value, decimals):.10g}"
 
     examples = (
-        f"True values around {show(low.true)} are predicted as {show(low.predicted)}, "
-        f"and those around {show(high.true)} as {show(high.predicted)}."
+        f"True values around {format_value(low.true)} are predicted as {format_value(low.predicted)}, "
+        f"and those around {format_value(high.true)} as {format_value(high.predicted)}."
     )
     if measurement.pulled_to_mean:
-        return f"extremes are pulled to the mean of {show(mean)}. {examples}"
+        return f"extremes are pulled to the mean of {format_value(mean)}. {examples}"
     slope_of_examples = (high.predicted - low.predicted) / (high.true - low.true)
     return f"{by_slope} {examples}" if slope_of_examples < (0 if is_reversed else FLAT) else by_slope
 
 
-def _span(part: Range) -> str:
-    return f"{number(part.low, _digits(part))} to {number(part.high, _digits(part))}"
+def _format_range(value_range: Range) -> str:
+    decimals = _choose_decimals(value_range)
+    return f"{number(value_range.low, decimals)} to {number(value_range.high, decimals)}"
 
 
-def _digits(part: Range) -> int:
-    return 1 if max(abs(part.low), abs(part.high)) >= 10 else 3
+def _choose_decimals(value_range: Range) -> int:
+    return 1 if max(abs(value_range.low), abs(value_range.high)) >= 10 else 3
 
 
-def _cells(part: Range) -> list[str]:
-    return [str(part.cases), *(number(value, 2) for value in (part.true, part.predicted, part.bias, part.mae))]
+def _format_cells(value_range: Range) -> list[str]:
+    return [
+        str(value_range.cases),
+        *(number(value, 2) for value in (value_range.true, value_range.predicted, value_range.bias, value_range.mae)),
+    ]
 
 
 def measurement_tables(
-    measurements: Sequence[Measurement], title: Callable[[Measurement], str] = _title
+    measurements: Sequence[Measurement], title: Callable[[Measurement], str] = _format_title
 ) -> list[Table]:
     """Return the table of slopes, then one for each number that has ranges; none without numbers."""
     head = ["cases", "mean true", "mean predicted", "bias", "mean absolute error"]
     slopes = Table(
         "Measurements",
         ["number", "slope (95 % interval)", *head],
-        [[title(each), _slope(each), *_cells(each.overall)] for each in measurements],
+        [
+            [title(measurement), _format_slope(measurement), *_format_cells(measurement.overall)]
+            for measurement in measurements
+        ],
         "The slope of predicted on true is 1 for a faithful measurement and 0 for a constant; its interval is over "
         "patients. Below 1, predictions rise less than the true value, which the overall bias does not show.",
     )
-    ranges = [
-        Table(f"{title(each)}, by true value", ["true value", *head], [[_span(r), *_cells(r)] for r in each.ranges])
-        for each in measurements
-        if each.ranges and not _is_minor(each)
-    ]
-    return [slopes, *ranges] if measurements else []
+    range_tables = []
+    for measurement in measurements:
+        if measurement.ranges and not _is_minor(measurement):
+            rows = [[_format_range(value_range), *_format_cells(value_range)] for value_range in measurement.ranges]
+            range_tables.append(Table(f"{title(measurement)}, by true value", ["true value", *head], rows))
+    return [slopes, *range_tables] if measurements else []
 
 
 def tabulate_measured(run: RunData) -> list[Table]:
     """Return the tables for the scored cases of a run or an evaluation; empty without numbers."""
 
-    def with_unit(found: Measurement) -> str:
-        return name_measured(run, found.name, " from masks") if found.from_masks else found.name
+    def with_unit(measurement: Measurement) -> str:
+        return name_measured(run, measurement.name, " from masks") if measurement.from_masks else measurement.name
 
     return measurement_tables(measurements_of(run.scored, run.outputs), with_unit)
 
@@ -109,9 +133,10 @@ def tabulate_measured(run: RunData) -> list[Table]:
 def write_measurements(folder: Path, measurements: Sequence[Measurement]) -> None:
     """Write ``measurements.csv``: for each number a row over all cases, with the slope, and one for each range."""
     rows = []
-    for each in measurements:
-        slope = {"slope": each.slope, "slope:low": each.low, "slope:high": each.high}
-        rows.append({"number": each.name, "of": "all", **dataclasses.asdict(each.overall), **slope})
-        rows += [{"number": each.name, "of": "range", **dataclasses.asdict(part)} for part in each.ranges]
+    for measurement in measurements:
+        slope = {"slope": measurement.slope, "slope:low": measurement.low, "slope:high": measurement.high}
+        rows.append({"number": measurement.name, "of": "all", **dataclasses.asdict(measurement.overall), **slope})
+        for value_range in measurement.ranges:
+            rows.append({"number": measurement.name, "of": "range", **dataclasses.asdict(value_range)})
     if rows:
         write_rows(folder / "measurements.csv", rows)

@@ -1,4 +1,4 @@
-"""Classes and numbers as a clinician calls them, with their units."""
+"""Display names of classes and metrics in clinical terms, with their units."""
 
 import re
 from collections.abc import Sequence
@@ -9,9 +9,9 @@ from medvid.prediction.colours import foreground, palette, to_hex
 from medvid.reports.rundata import RunData
 from medvid_core.tasks import task_of
 
-_SPELT_OUT = {"EF": "Ejection fraction", "EDV": "End-diastolic volume", "ESV": "End-systolic volume"}
+_FULL_NAMES = {"EF": "Ejection fraction", "EDV": "End-diastolic volume", "ESV": "End-systolic volume"}
 _WITHOUT_UNIT = {"correlation", "slope", "undefined", "missed", "seconds", "mm", "pixels"}
-"""Parts of a metric that have no unit, or whose name says it."""
+"""Components of a metric's name (after a slash) that have no unit, or that are the unit."""
 _IN_UNIT_OF_TARGET = ("mae", "rmse", "mae-low", "bland-altman")
 
 
@@ -21,9 +21,9 @@ def name_class(run: RunData, label: str) -> str:
 
 
 def name_structure(label: str) -> str:
-    """Return the name of a class of masks, spelt out if the vocabulary knows it."""
-    known = term(label, "structure")
-    return f"{known.meaning} ({label})" if known and known.meaning.lower() != label.lower() else label
+    """Return the name of a mask class, spelt out if it is a structure of the vocabulary."""
+    entry = term(label, "structure")
+    return f"{entry.meaning} ({label})" if entry and entry.meaning.lower() != label.lower() else label
 
 
 def list_colours(classes: Sequence[str]) -> dict[str, str]:
@@ -53,22 +53,25 @@ def _add_unit(name: str, unit: str) -> str:
 
 def spell_out(name: str) -> str:
     """Replace the abbreviation with which the name of a cardiac measurement begins."""
-    return re.sub(r"^E(F|DV|SV)\b", lambda found: _SPELT_OUT[found[0]], name)
+    return re.sub(r"^E(F|DV|SV)\b", lambda match: _FULL_NAMES[match[0]], name)
 
 
 def find_unit(run: RunData, column: str) -> str:
-    """Return the unit of a column; empty for shares and coefficients."""
-    metric, *parts = column.split("/")
-    if _WITHOUT_UNIT.intersection(parts):
+    """Return the unit of a result column, such as ``ejection-fraction/edv``; empty for fractions and coefficients."""
+    metric, *components = column.split("/")
+    if _WITHOUT_UNIT.intersection(components):
         return ""
-    if metric.startswith("ejection-fraction"):
-        return "ml" if {"edv", "esv"} & {*parts} else "%" if {"true", "predicted"} & {*parts} else "percentage points"
-    if metric == "longitudinal-strain":
-        return "%" if {"true", "predicted"} & {*parts} else "percentage points"
+    if metric.startswith("ejection-fraction") and ("edv" in components or "esv" in components):
+        return "ml"
+    if metric.startswith("ejection-fraction") or metric == "longitudinal-strain":
+        is_measurement = "true" in components or "predicted" in components  # otherwise it is an error
+        return "%" if is_measurement else "percentage points"
     if metric == "atrial-volume":
         return "ml"
     if metric == "detection-delay":
         return "frames"
-    numbers = [output.name for output in run.outputs if task_of(output).numeric]
-    of_target = f"the unit of {joined(numbers)}" if numbers and metric in _IN_UNIT_OF_TARGET else ""
-    return next((unit for unit in ("mm", "pixels") if f"{metric}/{unit}" in run.columns), of_target)
+    for unit in ("mm", "pixels"):
+        if f"{metric}/{unit}" in run.columns:
+            return unit
+    numeric_outputs = [output.name for output in run.outputs if task_of(output).numeric]
+    return f"the unit of {joined(numeric_outputs)}" if numeric_outputs and metric in _IN_UNIT_OF_TARGET else ""

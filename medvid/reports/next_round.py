@@ -1,4 +1,4 @@
-"""Choose random videos to outline next, and write the commands for outlining them and for training again."""
+"""Suggest the next round of annotation: random unlabelled videos, and the commands to annotate them and retrain."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -30,11 +30,13 @@ def describe_next_round(scored: Scored) -> dict[str, Any]:
     run = scored.folder.resolve()
     settings = read_config_file(run / StoredRun.CONFIG)
     origins = read_origins(scored.record)
-    given = {key: value for key, value in settings.items() if origins.get(key) == COMMAND_LINE}
-    repeated = [quoted_setting(key, given[key]) for key in given if key.startswith(_REPEATED_SETTINGS)]
+    explicit_settings = {key: value for key, value in settings.items() if origins.get(key) == COMMAND_LINE}
+    repeated = [
+        quoted_setting(key, explicit_settings[key]) for key in explicit_settings if key.startswith(_REPEATED_SETTINGS)
+    ]
     entry = {
         "videos": {video.case_id: video.group_id for video in videos},
-        "commands": list(_list_annotate_commands(run, settings, given, videos)),
+        "commands": list(_list_annotate_commands(run, settings, explicit_settings, videos)),
         "then": " ".join(["medvid-run --weights", quoted(run), "--data FOLDER", *repeated]),
     }
     return {"to_outline": entry}
@@ -46,9 +48,15 @@ def choose_videos(unlabelled: Sequence[Case], labelled_patients: set[str]) -> li
     return sorted(by_patient.values(), key=lambda video: video.group_id in labelled_patients)[:_VIDEO_COUNT]
 
 
-def _list_annotate_commands(run: Path, settings: Settings, given: Settings, videos: Sequence[Case]) -> Iterator[str]:
+def _list_annotate_commands(
+    run: Path, settings: Settings, explicit_settings: Settings, videos: Sequence[Case]
+) -> Iterator[str]:
     """Yield a command for each folder that holds some of the videos."""
-    options = [quoted_setting(key, given[key]) for key in given if key.startswith("dataset.") and key != "dataset.root"]
+    options = [
+        quoted_setting(key, explicit_settings[key])
+        for key in explicit_settings
+        if key.startswith("dataset.") and key != "dataset.root"
+    ]
     extra_folder = settings.get("train.unlabelled_data")
     names_by_source = defaultdict[tuple[str, ...], list[str]](list)
     for video in videos:

@@ -1,4 +1,4 @@
-"""The timelines of one video with their pictures and a video to play: written as files, and shown from them."""
+"""The video player of a case, with its timelines and segment thumbnails: written as files, and rendered from them."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
@@ -23,19 +23,19 @@ RECORDING = "recording.mp4"
 """The copy of a long recording, on which nothing is drawn."""
 VIDEO = "overlay.webm"
 POSTER = "overlay.jpg"
-FULL_PICTURE = "full.jpg"
-"""The overlay of a still that is larger than its poster."""
+FULL_IMAGE = "full.jpg"
+"""The full-size overlay of a still image that is larger than its poster."""
 PLAIN_VIDEO = "plain.webm"
 PLAIN_POSTER = "plain.jpg"
-"""The twins of `VIDEO` and `POSTER` without masks, for the page's switch."""
+"""The versions of `VIDEO` and `POSTER` without masks, for the switch on the page that hides them."""
 
 Locate = Callable[[str], str]
-"""Returns the address of a case's file, given its name; empty if the file is missing or cannot be shown."""
+"""Returns the URL of a case's file, given its name; empty if the file is missing or cannot be shown."""
 
 
 @dataclass(frozen=True)
 class Player:
-    """The addresses of a video and of its poster, with and without outlines. Each is empty if there is none."""
+    """The URLs of a video and of its poster, with and without outlines. Each is empty if there is none."""
 
     video: str
     poster: str = ""
@@ -44,12 +44,16 @@ class Player:
 
 
 def make_player(locate: Locate, video: str, poster: str) -> Player:
-    """Return the player of two files, whose names may be empty. It has no video whose outlines could not be hidden."""
-    address = video and locate(video)
+    """Return the player for the file names of a video and its poster, either of which may be empty.
+
+    If the case has versions without outlines, a video is offered only together with its plain version, so that the
+    page's switch always works.
+    """
+    video_url = locate(video) if video else ""
     if poster != POSTER or not locate(PLAIN_POSTER):
-        return Player(address, poster and locate(poster))
-    plain_video = address and locate(PLAIN_VIDEO)
-    return Player(plain_video and address, locate(POSTER), plain_video, locate(PLAIN_POSTER))
+        return Player(video_url, locate(poster) if poster else "")
+    plain_video_url = locate(PLAIN_VIDEO) if video_url else ""
+    return Player(video_url if plain_video_url else "", locate(POSTER), plain_video_url, locate(PLAIN_POSTER))
 
 
 def describe_video(path: Path, case: Case, frames: Sequence[int], times_s: Sequence[float] = ()) -> dict[str, Any]:
@@ -59,7 +63,10 @@ def describe_video(path: Path, case: Case, frames: Sequence[int], times_s: Seque
 
 
 def copy_recording(path: Path, case: Case) -> dict[str, Any]:
-    """Copy a plain video file that shows no text, and describe it; empty if that is not possible."""
+    """Copy a video file for browsers without re-encoding, and return `describe_video` of the copy.
+
+    Returns an empty dict if the case is no plain video file, has burned-in text to hide, or cannot be copied.
+    """
     source = hide_text(case).streams["video"]
     times = frame_times(source.paths[0]) if source.reader == "video" else ()
     if len(times) != case.frames or not copy_for_browser(source.paths[0], path):
@@ -68,27 +75,29 @@ def copy_recording(path: Path, case: Case) -> dict[str, Any]:
 
 
 def write_playback(path: Path, case: Case, timelines: Sequence[Timeline], video: dict[str, Any]) -> None:
-    """Write timelines as JSON and, if there is a video, the pictures of their segments beside it."""
+    """Write timelines as JSON and, if there is a video, the thumbnails of their segments beside it."""
     entries: list[dict[str, Any]] = [{"timeline": asdict(timeline)} for timeline in timelines]
-    for number, timeline in enumerate(timelines if video else ()):
-        if not choose_cards(timeline):  # as if no instant was found
+    for index, timeline in enumerate(timelines):
+        if not video or not choose_cards(timeline):  # there are no cards if, for example, no instant was found
             continue
         sheet, shape = draw_segment_pictures(case, timeline)
-        file = path.with_suffix(f".{number}.jpg")
+        file = path.with_suffix(f".{index}.jpg")
         file.write_bytes(sheet)
-        entries[number] |= {"sheet": file.name, "shape": shape}
+        entries[index] |= {"sheet": file.name, "shape": shape}
     write_json(path, {"video": video, "timelines": entries})
 
 
-def render_playback(path: Path, locate: Locate, poster: str = "", is_loaded: bool = True, doubt: str = "") -> Markup:
+def render_playback(
+    path: Path, locate: Locate, poster: str = "", is_loaded: bool = True, page_warning: str = ""
+) -> Markup:
     """Return what `write_playback` wrote as HTML; empty if the file is missing or damaged.
 
     Args:
-        path: the file.
-        locate: for the files beside it.
-        poster: the name of a picture that stands for the video until it plays.
+        path: the JSON file.
+        locate: returns the URLs of the files beside it.
+        poster: the name of the image that is shown until the video plays.
         is_loaded: whether the player is ready before the timeline is clicked. Browsers allow only so many players.
-        doubt: see `render_cards`.
+        page_warning: see `render_cards`.
     """
     try:
         stored = read_json(path)
@@ -98,7 +107,7 @@ def render_playback(path: Path, locate: Locate, poster: str = "", is_loaded: boo
             timeline = Timeline.from_dict(entry["timeline"])
             sheet = locate(entry["sheet"]) if "sheet" in entry else ""
             lanes[timeline.name] = render_timeline(timeline)
-            buttons[timeline.name] = render_cards(timeline, sheet, entry.get("shape", 1), doubt)
+            buttons[timeline.name] = render_cards(timeline, sheet, entry.get("shape", 1), page_warning)
         has_video = stored["video"] and stored["video"]["file"] and any(lanes.values())  # a still has no file
         video = {key: stored["video"][key] for key in ("file", "times", "is_time_lapse")} if has_video else {}
         player = make_player(locate, video["file"], poster) if video else None

@@ -1,4 +1,4 @@
-"""Which cases went best and worst: those are the ones that a report shows."""
+"""Rank the scored cases, to choose the best and the worst as examples for a report."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -13,31 +13,31 @@ if TYPE_CHECKING:
     from medvid_core.evaluation.scoring import CaseRow
 
 
-def merit(
+def score_for_ranking(
     row: Mapping[str, Any],
-    answer: ScoredCase | None,
+    prediction: ScoredCase | None,
     metric: str,
     higher_is_better: bool,
     outputs: Sequence[OutputSpec],
 ) -> float:
-    """Return how well a case went (larger is better): its value of the metric, or its fit if that is undefined.
+    """Return a score by which cases are ranked, larger being better: the metric, or else `Task.fit`.
 
-    The fit is that of the first output: probability of the true class, labels or frames; the negative error of a number
-    or grade; the score of an anomaly, negated if there is none. NaN without ground truth. A case whose prediction
-    could not be measured is the worst.
+    The fit is that of the first output: the probability of the true class, labels or frames; the negative error of a
+    number or grade; the anomaly score, negated for a normal case. The result is NaN without ground truth, and minus
+    infinity if the prediction could not be measured.
     """
     if has_failed(row, metric):
         return -math.inf
     value = row.get(metric, math.nan)
     if isinstance(value, float) and not math.isnan(value):
         return value if higher_is_better else -value
-    return math.nan if answer is None else task_of(outputs[0]).fit(outputs[0], answer)
+    return math.nan if prediction is None else task_of(outputs[0]).fit(outputs[0], prediction)
 
 
 def best_and_worst(
     rows: Sequence[CaseRow], metric: str, higher_is_better: bool, count: int, outputs: Sequence[OutputSpec] = ()
 ) -> tuple[list[str], list[str]]:
-    """Return the ids of the best and of the worst cases (see `merit`), without overlap."""
+    """Return the ids of the best and of the worst cases (see `score_for_ranking`), without overlap."""
     ranked = _rank(rows, metric, higher_is_better, outputs)
     better_half = ranked[: math.ceil(len(ranked) / 2)]
     best = [case_id for value, case_id in better_half[:count] if value > -math.inf]
@@ -48,17 +48,18 @@ def best_and_worst(
 def list_worst(
     rows: Sequence[CaseRow], metric: str, higher_is_better: bool, count: int, outputs: Sequence[OutputSpec] = ()
 ) -> list[str]:
-    """Return the ids of the worst cases, without those that went as well as the best one."""
-    merits = {case_id: value for value, case_id in _rank(rows, metric, higher_is_better, outputs)}
-    highest = max(merits.values(), default=math.nan)
+    """Return the ids of the worst cases, without those that tie with the best case."""
+    scores = {case_id: value for value, case_id in _rank(rows, metric, higher_is_better, outputs)}
+    highest = max(scores.values(), default=math.nan)
     _, worst = best_and_worst(rows, metric, higher_is_better, count, outputs)
-    return [case_id for case_id in worst if merits[case_id] < highest]
+    return [case_id for case_id in worst if scores[case_id] < highest]
 
 
 def _rank(
     rows: Sequence[CaseRow], metric: str, higher_is_better: bool, outputs: Sequence[OutputSpec]
 ) -> list[tuple[float, str]]:
-    """Return the merit and the id of each case that has one, the best first."""
+    """Return the score and the id of each case that has a score, the best first."""
     scored = [row for row in rows if row["scored_frames"]]
-    merits = [(merit(row, row.scored, metric, higher_is_better, outputs), row["case_id"]) for row in scored]
-    return sorted((pair for pair in merits if not math.isnan(pair[0])), key=lambda pair: pair[0], reverse=True)
+    scores = [(score_for_ranking(row, row.scored, metric, higher_is_better, outputs), row["case_id"]) for row in scored]
+    defined = [(score, case_id) for score, case_id in scores if not math.isnan(score)]
+    return sorted(defined, key=lambda pair: pair[0], reverse=True)

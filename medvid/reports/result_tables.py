@@ -1,4 +1,4 @@
-"""The views of `Results`: tables of texts, and the lines of a CSV file.
+"""Convert `Results` to tables of text, and to the cells of a CSV file.
 
 A `Table` is then written as HTML, Markdown, LaTeX or plain text.
 """
@@ -12,11 +12,11 @@ from medvid.formatting import UNDEFINED, counted, in_brackets, metric_name, numb
 from medvid.reports.render.tables import Table
 from medvid.statistics.intervals import has_width
 
-NEUTRAL = (
+UNDIRECTED_SUFFIXES = (
     *("prevalence", "bias", "lower", "upper", "correlation", "true", "predicted", "intercept", "slope"),
     "segment-ratio",
 )
-"""Parts of metrics without a better direction, or with another direction than their metric."""
+"""Suffixes of values, as in ``mae/bias``, that have no better direction, or another one than their metric."""
 
 
 def format_value(value: Value) -> str:
@@ -42,7 +42,7 @@ def format_p_value(p: float) -> str:
 def name_with_arrow(results: Results[Row], name: str, title: str = "") -> str:
     """Return a value's title, by default its readable name, with an arrow in the better direction if it has one."""
     title = title or metric_name(name)
-    if "/" in name and name.rpartition("/")[2] in NEUTRAL:
+    if "/" in name and name.rpartition("/")[2] in UNDIRECTED_SUFFIXES:
         return title
     return f"{title} {'↑' if results.is_higher_better(name) else '↓'}"
 
@@ -64,11 +64,11 @@ def tabulate_rows[RowT: Row](
     """Return a line for each row and baseline, and a column for each of the named values.
 
     Args:
-        results: the rows.
-        names: of the values, such as `Results.main`, or those of `Results.list_class_parts`.
-        title: of the table.
-        heading: what the rows are.
-        columns: other facts of a row, which come before its values; baselines have none.
+        results: the rows and baselines.
+        names: the names of the values, such as `Results.main`, or those of `Results.list_class_parts`.
+        title: the title of the table.
+        heading: the heading of the first column.
+        columns: further columns before the values, each with the function that formats its cell. Baselines have none.
         lead: see `Table`.
         after: see `Table`.
     """
@@ -76,8 +76,8 @@ def tabulate_rows[RowT: Row](
     facts = [[describe(row) for describe in columns.values()] for row in results.rows]
     facts += [[""] * len(columns) for _ in results.baselines]
     lines = [
-        [row.label, *own, *(format_value(row[name]) for name in names)]
-        for row, own in zip(results.rows_and_baselines, facts, strict=True)
+        [row.label, *row_facts, *(format_value(row[name]) for name in names)]
+        for row, row_facts in zip(results.rows_and_baselines, facts, strict=True)
     ]
     return Table(title, [heading, *columns, *(name_with_arrow(results, name) for name in names)], lines, lead, after)
 
@@ -98,25 +98,25 @@ def tabulate_overview(
 ) -> Table:
     """Return some values of the first row, each with its interval and with the strongest baseline.
 
-    A column is left out if it would be empty.
+    A column is omitted if it would be empty.
 
     Args:
-        results: the rows.
+        results: the rows and baselines.
         titles: the title of each value to show, by its name.
-        digits: for the values that do not have three.
+        digits: the number of decimals, for the values that do not have three.
         noun: what the cases are called, such as ``test case``.
     """
     first = results.rows[0]
-    places = dict.fromkeys(titles, 3) | dict(digits or {})
+    decimals = dict.fromkeys(titles, 3) | dict(digits or {})
     columns = {
         describe_cases(results, noun): list(titles.values()),
-        "result": [number(first[name].value, places[name]) for name in titles],
+        "result": [number(first[name].value, decimals[name]) for name in titles],
     }
-    intervals = [format_interval(first[name], places[name]) for name in titles]
+    intervals = [format_interval(first[name], decimals[name]) for name in titles]
     if set(intervals) != {UNDEFINED}:
         columns["95 % interval"] = intervals
     if baseline := results.strongest_baseline:
-        columns["baseline"] = [number(baseline[name].value, places[name]) for name in titles]
+        columns["baseline"] = [number(baseline[name].value, decimals[name]) for name in titles]
     lines = [list(line) for line in zip(*columns.values(), strict=True)]
     return Table("Result", list(columns), lines, after=f"Baseline: {baseline.label}." if baseline else "")
 
@@ -128,31 +128,33 @@ def tabulate_differences(results: Results[Row], names: Sequence[str], title: str
         [name_with_arrow(results, name), row.label, *_format_difference(row.differences[name])] for name, row in pairs
     ]
     head = ["metric", "model", "difference", "p", "p (Holm)", "patients who differ"]
-    doubts = describe_doubts([row.differences for row in results.rows], names)
-    return Table(title, head, lines, lead, doubts, label_columns=2)
+    warnings = describe_value_warnings([row.differences for row in results.rows], names)
+    return Table(title, head, lines, lead, warnings, label_columns=2)
 
 
-def _format_difference(found: Difference) -> list[str]:
+def _format_difference(difference: Difference) -> list[str]:
     return [
-        in_brackets(found.difference, found.low, found.high),
-        format_p_value(found.p_value),
-        format_p_value(found.p_holm),
-        f"{found.discordant} of {found.patients}",
+        in_brackets(difference.difference, difference.low, difference.high),
+        format_p_value(difference.p_value),
+        format_p_value(difference.p_holm),
+        f"{difference.discordant} of {difference.patients}",
     ]
 
 
-def describe_doubts(rows: Iterable[Mapping[str, Value | Difference]], names: Sequence[str]) -> str:
-    """Return the reasons not to trust the named values, each once, with its metrics unless it holds for all."""
-    concerned: dict[str, dict[str, None]] = {}
+def describe_value_warnings(rows: Iterable[Mapping[str, Value | Difference]], names: Sequence[str]) -> str:
+    """Return a footnote with the warnings about the named values, each once, with its metrics unless it has all."""
+    metrics_by_warning: dict[str, dict[str, None]] = {}  # the inner dicts are ordered sets
     for values in rows:
-        for name in filter(values.__contains__, names):
-            for doubt in values[name].doubts:
-                concerned.setdefault(doubt.text, {})[metric_name(name)] = None
-    doubts = [
-        doubt if len(metrics) == len(names) else f"{doubt} ({', '.join(metrics)})"
-        for doubt, metrics in concerned.items()
+        for name in names:
+            if name not in values:
+                continue
+            for warning in values[name].doubts:
+                metrics_by_warning.setdefault(warning.text, {})[metric_name(name)] = None
+    notes = [
+        text if len(metrics) == len(names) else f"{text} ({', '.join(metrics)})"
+        for text, metrics in metrics_by_warning.items()
     ]
-    return f"Note: {'; '.join(doubts)}." if doubts else ""
+    return f"Note: {'; '.join(notes)}." if notes else ""
 
 
 def flatten_values(row: Row) -> dict[str, Any]:

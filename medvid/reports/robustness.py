@@ -1,4 +1,8 @@
-"""How a model does away from its training data: on changed videos, on other data, and in judging its own masks."""
+"""Report a model's robustness: to perturbed videos, to other data, and how well it estimates its own Dice.
+
+A "change" is a perturbation of the test videos, such as a rotation. The record's ``changed_cases`` has the headline
+metric with and without each change.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -12,117 +16,132 @@ from medvid.reports.render.bars import Bar, make_bars
 from medvid.reports.rundata import RunData
 from medvid.statistics.permutation import SIGNIFICANT, holm
 
-_FEW_PATIENTS = 20
+_MIN_CONCLUSIVE_PATIENTS = 20
 
 
-def list_losses(found: Mapping[str, Any]) -> list[str]:
-    """Return the changes in a record's ``changed_cases`` under which the score is much worse, or answers are lost."""
+def list_harmful_changes(robustness: Mapping[str, Any]) -> list[str]:
+    """Return the changes in a record's ``changed_cases`` that make the score much worse, or prevent predictions."""
     return [
         name
-        for name, entry in found["changes"].items()
+        for name, entry in robustness["changes"].items()
         if entry["unanswered"]
-        or is_large_loss(as_float(entry["unchanged"]), as_float(entry["changed"]), found["higher_is_better"])
+        or is_large_loss(as_float(entry["unchanged"]), as_float(entry["changed"]), robustness["higher_is_better"])
     ]
 
 
-def _list_breaks(found: Mapping[str, Any]) -> list[str]:
-    """Return the losses that are no matter of chance: of answers, of any score, or significant among all changes."""
-    changes = found["changes"]
+def _list_breaks(robustness: Mapping[str, Any]) -> list[str]:
+    """Return the harmful changes that cannot be chance: predictions or the score are missing, or Holm's p is small."""
+    changes = robustness["changes"]
     p_values = holm({name: entry.get("p_value", 1.0) for name, entry in changes.items()})
     return [
         name
-        for name in list_losses(found)
+        for name in list_harmful_changes(robustness)
         if changes[name]["unanswered"] or math.isnan(as_float(changes[name]["changed"])) or p_values[name] < SIGNIFICANT
     ]
 
 
-def describe_changes(found: Mapping[str, Any]) -> str:
-    """Say in one sentence where the model breaks, where it may, or that it holds."""
-    changes, metric = found["changes"], metric_name(found["metric"])
-    usual = f"{metric} {number(found['unchanged'])} unchanged"
+def describe_changes(robustness: Mapping[str, Any]) -> str:
+    """Summarise a record's ``changed_cases`` in one sentence: which changes break the model, or may do so."""
+    changes = robustness["changes"]
+    reference = f"{metric_name(robustness['metric'])} {number(robustness['unchanged'])} unchanged"
 
     def list_values(names: Sequence[str]) -> str:
         return joined([f"{name} ({_format_change(changes[name])})" for name in names])
 
-    breaks = _list_breaks(found)
-    unproven = list_values([name for name in list_losses(found) if name not in breaks])
-    if breaks:
-        clauses = [f"The model breaks on videos that are {list_values(breaks)}, against {usual}"]
+    significant = _list_breaks(robustness)
+    unproven = list_values([name for name in list_harmful_changes(robustness) if name not in significant])
+    if significant:
+        clauses = [f"The model breaks on videos that are {list_values(significant)}, against {reference}"]
         if unproven:
             clauses.append(f"the loss on those that are {unproven} may be chance")
     elif unproven:
-        clauses = [f"The score is worse on videos that are {unproven}, against {usual}, but that may be chance"]
+        clauses = [f"The score is worse on videos that are {unproven}, against {reference}, but that may be chance"]
     else:
         values = [entry["changed"] for entry in changes.values()]
-        worst = min(values) if found["higher_is_better"] else max(values)
-        clauses = [f"None of {len(changes)} changes does clear harm, with {usual} and {number(worst)} at worst"]
-    if (estimate := found["quality_estimate"]).get("bad"):
+        worst = min(values) if robustness["higher_is_better"] else max(values)
+        clauses = [f"None of {len(changes)} changes does clear harm, with {reference} and {number(worst)} at worst"]
+    estimate = robustness["quality_estimate"]
+    if estimate.get("bad"):
         bad = counted(estimate["bad"], "changed video")
         clauses.append(f"the caution found {estimate['bad_cautioned']} of {bad} below Dice {BAD_DICE}")
-    if found["after_preparation"]:
+    if robustness["after_preparation"]:
         clauses.append("the prepared clips were changed, so the preprocessor was not tested")
-    basis = f"this rests on {counted(found['cases'], 'case')} of {counted(found['patients'], 'patient')}"
-    return "; ".join([*clauses, basis + ", so it is only a hint" * (found["patients"] < _FEW_PATIENTS)]) + "."
+    basis = f"this rests on {counted(robustness['cases'], 'case')} of {counted(robustness['patients'], 'patient')}"
+    if robustness["patients"] < _MIN_CONCLUSIVE_PATIENTS:
+        basis += ", so it is only a hint"
+    return "; ".join([*clauses, basis]) + "."
 
 
 def _format_change(entry: Mapping[str, Any]) -> str:
-    value, lost = as_float(entry["changed"]), entry["unanswered"]
-    parts = [number(value)] * math.isfinite(value) + [f"no answer for {counted(lost, 'case')}"] * bool(lost)
-    return ", ".join(parts) or "undefined"
+    """Format the score under one change, and the number of cases that got no prediction."""
+    value = as_float(entry["changed"])
+    phrases = []
+    if math.isfinite(value):
+        phrases.append(number(value))
+    if entry["unanswered"]:
+        phrases.append(f"no answer for {counted(entry['unanswered'], 'case')}")
+    return ", ".join(phrases) or "undefined"
 
 
 @dataclass(frozen=True)
-class Changes:
-    """How the model does on changed videos: in a sentence, and with a bar for each change, and their caption."""
+class RobustnessSummary:
+    """The page's section on perturbed videos: a summary sentence, a bar for each change, and their caption."""
 
     sentence: str
     bars: Sequence[Bar]
     caption: str
 
 
-def show_changes(run: RunData) -> Changes | None:
+def show_changes(run: RunData) -> RobustnessSummary | None:
     """Return what the page shows of the changed cases; None if none were scored."""
-    if not (found := run.record.get("changed_cases")):
+    robustness = run.record.get("changed_cases")
+    if not robustness:
         return None
-    entries = {"unchanged": {"changed": found["unchanged"], "unanswered": 0}, **found["changes"]}
-    losses = dict.fromkeys(list_losses(found), "bad")
+    entries = {"unchanged": {"changed": robustness["unchanged"], "unanswered": 0}, **robustness["changes"]}
+    harm_styles = dict.fromkeys(list_harmful_changes(robustness), "bad")
     values = {name: as_float(entry["changed"]) for name, entry in entries.items()}
-    bars = make_bars(values, found["higher_is_better"], {"unchanged": "own", **losses})
+    bars = make_bars(values, robustness["higher_is_better"], {"unchanged": "own", **harm_styles})
     bars = [replace(bar, text=_format_change(entries[bar.label])) for bar in bars]
-    direction = "higher" if found["higher_is_better"] else "lower"
-    caption = f"{metric_name(found['metric'])} under each change ({direction} is better)."
-    if losses:
+    direction = "higher" if robustness["higher_is_better"] else "lower"
+    caption = f"{metric_name(robustness['metric'])} under each change ({direction} is better)."
+    if harm_styles:
         caption += " Orange marks a large loss."
-    return Changes(describe_changes(found), bars, caption)
+    return RobustnessSummary(describe_changes(robustness), bars, caption)
 
 
 def describe_findings(record: Mapping[str, Any]) -> dict[str, str]:
-    """Return what a record says of the run's own test, the worst cases and the estimate, by label on the console."""
-    said = {}
+    """Return sentences on the original test result, the worst cases and the Dice estimate, by console label."""
+    sentences = {}
     if pairs := record.get("own_test"):
         metric = next(iter(pairs)).split("/")[0]
         columns = [metric] if metric in pairs else [name for name in pairs if name.split("/")[0] == metric]
-        said["own test"] = " ".join(
+        sentences["own test"] = " ".join(
             f"{metric_name(name)} is {number(pairs[name]['here'])} on these data, and was {number(pairs[name]['own'])} "
             "on the run's own test cases."
             for name in columns
         )
     if worst := record.get("worst_cases"):
-        said["worst"] = f"The model does worst on {joined([_format_case(case) for case in worst])}."
-    if found := record.get("quality_estimate"):
-        bad, good = (
-            f"{found[f'{kind}_cautioned']} of {counted(found[kind], 'case')} {where} got a caution"
-            if found[kind]
-            else f"no case is {where}"
-            for kind, where in (("bad", f"below Dice {BAD_DICE}"), ("good", f"above {GOOD_DICE}"))
-        )
-        error = number(found["mean_absolute_error"])
-        said["estimate"] = f"The model's own estimate of Dice is off by {error} on average; {bad}, and {good}."
-    return said
+        sentences["worst"] = f"The model does worst on {joined([_format_case(case) for case in worst])}."
+    if estimate := record.get("quality_estimate"):
+        bad = _describe_warned_cases(estimate, "bad", f"below Dice {BAD_DICE}")
+        good = _describe_warned_cases(estimate, "good", f"above {GOOD_DICE}")
+        error = number(estimate["mean_absolute_error"])
+        sentences["estimate"] = f"The model's own estimate of Dice is off by {error} on average; {bad}, and {good}."
+    return sentences
+
+
+def _describe_warned_cases(estimate: Mapping[str, Any], kind: str, dice_range: str) -> str:
+    """Describe how many of the ``bad`` or ``good`` cases got a warning of low quality."""
+    if not estimate[kind]:
+        return f"no case is {dice_range}"
+    return f"{estimate[f'{kind}_cautioned']} of {counted(estimate[kind], 'case')} {dice_range} got a caution"
 
 
 def _format_case(case: Mapping[str, Any]) -> str:
     value = as_float(case["value"])
-    details = [f"{metric_name(case['metric'])} {number(value)}"] * math.isfinite(value)
-    details += ["cautioned"] * case["cautioned"]
+    details = []
+    if math.isfinite(value):
+        details.append(f"{metric_name(case['metric'])} {number(value)}")
+    if case["cautioned"]:
+        details.append("cautioned")
     return f"{case['case_id']} ({', '.join(details)})" if details else str(case["case_id"])

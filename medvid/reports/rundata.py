@@ -1,4 +1,4 @@
-"""The data of a run for its report: its files, any of which may have gaps."""
+"""The input of a report: the contents of a run's files, any of which may be missing or incomplete."""
 
 import csv
 import dataclasses
@@ -33,23 +33,26 @@ Row = dict[str, Any]
 TEXT_COLUMNS = ("case_id", "group_id", "problem", "doubtful", "adapted")
 COUNT_COLUMNS = ("frames", "scored_frames")
 _KINDS = ("true", "predicted")
+_MIN_PATIENTS_FOR_INTERVAL = 3
 
 
 @dataclass(frozen=True)
 class RunData:
-    """The files of a run directory.
+    """The contents of a run directory, with the results and columns that the report derives from them.
+
+    A "column" is the name of one value of a metric, such as ``dice``, ``dice/lv`` or ``bland-altman/edv/bias``.
 
     Attributes:
         directory: the run directory.
         record: see `StoredRun.record`.
         log: see `StoredRun.log`.
         rows: ``cases.csv``: ids and names of classes as text, everything else as numbers, NaN if undefined.
-        splits: part → case ids.
+        splits: the case ids of each split.
         config: its settings, as YAML.
         overlays: ``overlays/index.json``.
         answers: the predictions other than masks, with their ground truth.
-        pixels: confusion matrix of the masks' pixels, [K,K], rows true; None if unknown.
-        problem: why the answers and the pixels could not be read.
+        pixels: confusion matrix of the masks' pixels, [K,K], one row per true class; None if unknown.
+        problem: why the predictions and the pixel counts could not be read.
     """
 
     directory: Path
@@ -65,18 +68,26 @@ class RunData:
 
     def with_rows(self, rows: Sequence[Mapping[Any, Any]]) -> RunData:
         """Return a copy with these rows: ids, names of classes and reasons as text, everything else as numbers."""
-        named = [f"{kind}/{output.name}" for output in self.outputs if task_of(output).exclusive for kind in _KINDS]
-        reasons = {name for row in rows for name in row if name and name.startswith((WITHHELD, IMPLAUSIBLE))}
-        return dataclasses.replace(self, rows=[_typed(row, {*TEXT_COLUMNS, *named, *reasons}) for row in rows])
+        class_columns = [
+            f"{kind}/{output.name}" for output in self.outputs if task_of(output).exclusive for kind in _KINDS
+        ]
+        reason_columns = {name for row in rows for name in row if name and name.startswith((WITHHELD, IMPLAUSIBLE))}
+        return dataclasses.replace(
+            self, rows=[_parse_row(row, {*TEXT_COLUMNS, *class_columns, *reason_columns}) for row in rows]
+        )
 
-    def with_answers(self, answers: Sequence[ScoredCase], pixels: Sequence[Integers]) -> RunData:
-        """Return a copy with those answers that no output lacks, and with the sum of the cases' pixels."""
-        whole = [answer for answer in answers if all(answer.predicted[output.name].size for output in self.others)]
-        return dataclasses.replace(self, answers=whole, pixels=np.sum(pixels, axis=0) if pixels else None)
+    def with_predictions(self, predictions: Sequence[ScoredCase], pixels: Sequence[Integers]) -> RunData:
+        """Return a copy with the predictions that have every output, and the sum of the cases' confusion matrices."""
+        complete = [
+            prediction
+            for prediction in predictions
+            if all(prediction.predicted[output.name].size for output in self.others)
+        ]
+        return dataclasses.replace(self, answers=complete, pixels=np.sum(pixels, axis=0) if pixels else None)
 
     @functools.cached_property
     def stored(self) -> StoredRun:
-        """The reader of its folder, with this record: that of a run in progress is newer than its file."""
+        """The `StoredRun` of the folder, with this record, which is newer than the file while a run is in progress."""
         run = StoredRun(self.directory)
         run.record = run.training_record = dict(self.record)
         return run
@@ -87,35 +98,37 @@ class RunData:
         patients = [_name_patient(row) for row in self.scored]
         stored = read_results(self.record, self.metrics, self.outputs, patients)
         model, *live = stored.rows
-        values = {name: self._complete(name, model[name]) for name in self.columns}
+        values = {name: self._add_case_statistics(name, model[name]) for name in self.columns}
         baselines = dict(stored.baselines)
         if "constant" in baselines and task_of(self.outputs[0]).belongs_to == "pixel":
             baselines["constant"] = dataclasses.replace(baselines["constant"], label="best constant map")
         return dataclasses.replace(stored, rows=[ResultRow(model.label, values), *live], baselines=baselines)
 
-    def _complete(self, name: str, stored: Value) -> Value:
-        """Add to a stored value what the table of cases says about it."""
-        of_cases = self.values(name)
-        if not of_cases:
+    def _add_case_statistics(self, name: str, stored: Value) -> Value:
+        """Add the deviation and a confidence interval to a stored value, if it is the mean of per-case values."""
+        case_values = self.values(name)
+        if not case_values:
             return stored
-        mean = sum(of_cases) / len(of_cases)  # NaN for infinities of both signs, where fmean would raise
+        mean = sum(case_values) / len(case_values)  # NaN for infinities of both signs, where fmean would raise
         value = stored if stored.is_defined else dataclasses.replace(stored, value=mean)
-        is_yes_or_no = set(of_cases) <= {0.0, 1.0}
-        if len(of_cases) < 2 or is_yes_or_no or not math.isclose(mean, value.value, rel_tol=1e-6, abs_tol=1e-9):
+        is_binary = set(case_values) <= {0.0, 1.0}
+        if len(case_values) < 2 or is_binary or not math.isclose(mean, value.value, rel_tol=1e-6, abs_tol=1e-9):
             return value
-        value = dataclasses.replace(value, deviation=deviation(of_cases))
+        value = dataclasses.replace(value, deviation=deviation(case_values))
         if has_width(value.low, value.high):
             return value
-        of_patients: dict[str, list[float]] = {}
+        values_by_patient: dict[str, list[float]] = {}
         for row in self.scored:
-            of_patients.setdefault(_name_patient(row), []).append(row.get(name, math.nan))
-        interval = cut(mean_interval(of_patients), bounds_of(of_cases, self.higher_is_better(name)))
+            values_by_patient.setdefault(_name_patient(row), []).append(row.get(name, math.nan))
+        interval = cut(mean_interval(values_by_patient), bounds_of(case_values, self.higher_is_better(name)))
         if self._is_proportion(name):
             interval = bound_share(interval, interval.groups)
-        return dataclasses.replace(value, low=interval.low, high=interval.high) if interval.groups >= 3 else value
+        if interval.groups < _MIN_PATIENTS_FOR_INTERVAL:
+            return value
+        return dataclasses.replace(value, low=interval.low, high=interval.high)
 
     def _is_proportion(self, column: str) -> bool:
-        """Whether a column is a metric of proportions, perhaps for one output or class, and not a count behind it."""
+        """Return whether a column is a proportion, overall or for one output or class, rather than a raw count."""
         metric = metric_of(column)
         proportions = {metric}
         for output in self.outputs:
@@ -132,8 +145,8 @@ class RunData:
     def headline(self) -> str:
         """Column of the first metric, for the first output if several have it; empty if there is none."""
         name = next(iter(self.metrics), "")
-        of_outputs = [f"{name}/{output.name}" for output in self.outputs]
-        return next((column for column in (name, *of_outputs) if column in self.columns), name)
+        output_columns = [f"{name}/{output.name}" for output in self.outputs]
+        return next((column for column in (name, *output_columns) if column in self.columns), name)
 
     @functools.cached_property
     def scored(self) -> list[Row]:
@@ -144,10 +157,10 @@ class RunData:
     def outputs(self) -> list[OutputSpec]:
         """What the model predicts; records of older runs list only one segmentation."""
         data = self.record.get("dataset") or {}
-        found = [_output(entry) for entry in data.get("outputs") or [] if isinstance(entry, Mapping)]
-        known = [output for output in found if task_of(output).name]
+        stored_outputs = [_parse_output(entry) for entry in data.get("outputs") or [] if isinstance(entry, Mapping)]
+        known_outputs = [output for output in stored_outputs if task_of(output).name]
         classes = tuple(str(name) for name in data.get("classes") or [])
-        return known or [OutputSpec(name="mask", task="segmentation", classes=classes)]
+        return known_outputs or [OutputSpec(name="mask", task="segmentation", classes=classes)]
 
     @property
     def others(self) -> list[OutputSpec]:
@@ -162,7 +175,7 @@ class RunData:
 
     @property
     def absent(self) -> list[str]:
-        """The classes of masks that are drawn in no scored case."""
+        """The mask classes that are annotated in no scored case."""
         if self.pixels is None or len(self.mask_classes) < 2:
             return []
         return [label for label, count in zip(self.mask_classes, self.pixels.sum(1), strict=True) if not count]
@@ -174,52 +187,52 @@ class RunData:
 
     @functools.cached_property
     def columns(self) -> dict[str, None]:
-        """Every column name of a metric's value or part, in the order of the results."""
-        named = [*(self.record.get("results") or {}), *(name for row in self.rows[:1] for name in row)]
-        return dict.fromkeys(name for name in named if metric_of(name) in self.metrics)
+        """The names of all result columns, as an ordered set."""
+        names = [*(self.record.get("results") or {}), *(name for row in self.rows[:1] for name in row)]
+        return dict.fromkeys(name for name in names if metric_of(name) in self.metrics)
 
     def colour(self, label: str) -> str | None:
         """Return the colour of a class, ``#rrggbb``; None if it is not a class. The background is black."""
         for output in self.outputs:
             if label in output.classes:
-                skipped = 0 if task_of(output).belongs_to == "pixel" else 1  # the background's
-                colours = palette(len(output.classes) + skipped)[skipped:]
+                offset = 0 if task_of(output).belongs_to == "pixel" else 1  # skip the colour of the background
+                colours = palette(len(output.classes) + offset)[offset:]
                 return to_hex(colours[output.classes.index(label)])
         return None
 
     def higher_is_better(self, name: str) -> bool:
-        """Whether larger values of a metric, or of its part for one class, are better."""
+        """Return whether larger values are better, for a metric or one of its columns."""
         return self.metrics.get(metric_of(name), True)
 
     def values(self, name: str) -> list[float]:
         """Return the defined values of a metric over the scored cases."""
-        found = [row.get(name, math.nan) for row in self.scored]
-        return [value for value in found if isinstance(value, float) and not math.isnan(value)]
+        values = [row.get(name, math.nan) for row in self.scored]
+        return [value for value in values if isinstance(value, float) and not math.isnan(value)]
 
-    def taken_apart(self, column: str) -> tuple[str, str]:
-        """Return the column over all classes, and the class, of a column: ``f1/lv`` → ``f1``, ``lv``.
+    def split_off_class(self, column: str) -> tuple[str, str]:
+        """Split a column into the column over all classes, and the class: ``f1/lv`` → ``f1``, ``lv``.
 
-        A part that is not a class stays: ``bland-altman/edv/bias`` → ``bland-altman/bias``, ``edv``.
+        Other components stay: ``bland-altman/edv/bias`` → ``bland-altman/bias``, ``edv``. Without a class, it is "".
         """
-        metric, *words = column.split("/")
+        metric, *components = column.split("/")
         outputs = [output.name for output in self.outputs] if len(self.outputs) > 1 else []
-        kept = [words.pop(0)] if words and words[0] in outputs else []
-        rest = "/".join(words)
+        line_components = [components.pop(0)] if components and components[0] in outputs else []
+        rest = "/".join(components)
         for label in sorted(self.results.classes, key=len, reverse=True):
-            before, found, after = f"/{rest}/".partition(f"/{label}/")
-            if found:
-                kept += [part for part in (before.strip("/"), after.strip("/")) if part]
-                return "/".join([metric, *kept]), label
+            before, separator, after = f"/{rest}/".partition(f"/{label}/")
+            if separator:
+                line_components += [text for text in (before.strip("/"), after.strip("/")) if text]
+                return "/".join([metric, *line_components]), label
         return column, ""
 
     @property
     def order(self) -> str:
-        """The criterion that sorts cases from best to worst, in words."""
+        """A description of the criterion that sorts cases from best to worst."""
         by_metric = bool(self.values(self.headline)) or not self.others
         return metric_name(self.headline) if by_metric else task_of(self.others[0]).fit_meaning
 
     def of_cases(self, name: str) -> bool:
-        """Whether a value is the mean of the cases' own values, and these are not just yes or no."""
+        """Return whether a value is the mean of per-case values that are not merely 0 or 1."""
         return not math.isnan(self.results.rows[0][name].deviation)
 
     def result(self, name: str) -> float:
@@ -228,7 +241,7 @@ class RunData:
 
     @property
     def live(self) -> dict[str, float]:
-        """The results when each frame is answered without later ones; empty if the model has no such second answer."""
+        """The results of causal (online) prediction, without later frames; empty if the model has no such mode."""
         return {name: as_float(value) for name, value in (self.record.get("live") or {}).items()}
 
 
@@ -236,10 +249,10 @@ def _name_patient(row: Row) -> str:
     return str(row.get("group_id") or row.get("case_id"))
 
 
-def _output(entry: Mapping[str, Any]) -> OutputSpec:
+def _parse_output(entry: Mapping[str, Any]) -> OutputSpec:
     """Return an output as the record describes it."""
 
-    def numbers(key: str) -> tuple[float, ...]:
+    def parse_numbers(key: str) -> tuple[float, ...]:
         return tuple(as_float(value) for value in entry.get(key) or ())
 
     classes = tuple(str(label) for label in entry.get("classes") or ())
@@ -247,8 +260,8 @@ def _output(entry: Mapping[str, Any]) -> OutputSpec:
         name=str(entry.get("name", "")),
         task=str(entry.get("task", "")),
         classes=classes,
-        center=numbers("center"),
-        scale=numbers("scale"),
+        center=parse_numbers("center"),
+        scale=parse_numbers("scale"),
         lesions=tuple(entry.get("lesions") or ()),
     )
 
@@ -264,16 +277,18 @@ def read_run(directory: Path) -> RunData:
         record = run.record
     except DataError as error:  # its advice to remove a damaged record does not help a report
         raise DataError(f"{run / run.RECORD} cannot be read: {error.__cause__ or error}") from error
-    return _read_answers(_read_files(run, record).with_rows(list(run.table()) if (run / run.CASES).exists() else []))
+    return _read_predictions(
+        _read_files(run, record).with_rows(list(run.table()) if (run / run.CASES).exists() else [])
+    )
 
 
-def _read_answers(run: RunData) -> RunData:
+def _read_predictions(run: RunData) -> RunData:
     """Add what ``cases.csv``, ``frames.csv`` and ``pixels.csv`` hold; damage is a `problem`, never an error."""
     masks = masks_of(run.outputs)
     try:
         pixels = read_pixels(run.directory, masks) if masks and (run.directory / StoredRun.PIXELS).is_file() else {}
-        answers = read_with_alarms(run.directory, run.others, run.record) if run.others and run.rows else []
-        return run.with_answers(answers, list(pixels.values()))
+        predictions = read_with_alarms(run.directory, run.others, run.record) if run.others and run.rows else []
+        return run.with_predictions(predictions, list(pixels.values()))
     except (DataError, KeyError, IndexError, TypeError, ValueError, csv.Error) as error:
         return dataclasses.replace(run, problem=str(error) or type(error).__name__)
 
@@ -298,7 +313,7 @@ def _read_files(run: StoredRun, record: Mapping[str, Any]) -> RunData:
     )
 
 
-def run_data(scored: Scored, overlays: Sequence[Mapping[str, Any]] = ()) -> RunData:
+def collect_run_data(scored: Scored, overlays: Sequence[Mapping[str, Any]] = ()) -> RunData:
     """Return what a report needs about a model that was just scored, in the form returned by `read_run`.
 
     Args:
@@ -312,24 +327,24 @@ def run_data(scored: Scored, overlays: Sequence[Mapping[str, Any]] = ()) -> RunD
     columns = dict.fromkeys(name for row in scored.rows for name in row)
     run = dataclasses.replace(_read_files(StoredRun(scored.folder), record), overlays=overlays)
     run = run.with_rows([{name: row.get(name, "") for name in columns} for row in scored.rows])
-    answers = [row.scored for row in scored.rows if row["scored_frames"] and row.scored is not None]
-    return run.with_answers(answers, [row.pixels for row in scored.rows if row.pixels is not None])
+    predictions = [row.scored for row in scored.rows if row["scored_frames"] and row.scored is not None]
+    return run.with_predictions(predictions, [row.pixels for row in scored.rows if row.pixels is not None])
 
 
 def _read_text(path: Path) -> str:
     return path.read_text("utf-8", errors="replace") if path.exists() else ""
 
 
-def _typed(row: Mapping[str | None, Any], text: Collection[str]) -> Row:
-    """Return a row with ``text`` columns unchanged, counts as integers and all others as numbers."""
+def _parse_row(row: Mapping[str | None, Any], text_columns: Collection[str]) -> Row:
+    """Return a row with ``text_columns`` columns unchanged, counts as integers and all others as numbers."""
     typed: Row = {}
     for name, value in row.items():
         if name is None:
             continue
-        if name in text:
+        if name in text_columns:
             typed[name] = value or ""
         else:
             number = as_float(value)
-            whole = name in COUNT_COLUMNS and not math.isnan(number)
-            typed[name] = int(number) if whole else number
+            is_count = name in COUNT_COLUMNS and not math.isnan(number)
+            typed[name] = int(number) if is_count else number
     return typed

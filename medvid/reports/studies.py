@@ -1,4 +1,7 @@
-"""Pooled answers: their tables, what simpler poolings reach, and which videos spoke for an answer."""
+"""Reports of study-level predictions, which pool the predictions for the videos (clips) of one examination.
+
+They hold the tables of studies and videos, the scores of simpler pooling methods, and the weight of each video.
+"""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -31,148 +34,186 @@ from medvid_core.tasks import task_of
 if TYPE_CHECKING:
     from medvid.evaluation.scored import Scored
 
-SHOWN = 8
+MAX_SHOWN_VIDEOS = 8
 """Videos of a study in the report: those with the largest weights."""
 
-Answered = tuple[Case, ScoredCase]
+PredictedStudy = tuple[Case, ScoredCase]
+"""A study and its pooled prediction."""
+
+_THUMBNAIL_SIDE = 192
+"""The maximum side of a video's thumbnail, in pixels."""
 
 
-def _readable(answer: ScoredCase) -> list[int]:
-    return [number for number, own in enumerate(next(iter(answer.weights.values()))) if not np.isnan(own).all()]
+def _list_readable_videos(prediction: ScoredCase) -> list[int]:
+    """Return the indices of the videos that could be read. The others have weights of NaN."""
+    weights_by_video = next(iter(prediction.weights.values()))
+    return [index for index, weights in enumerate(weights_by_video) if not np.isnan(weights).all()]
 
 
-def _mean_of(answer: ScoredCase, clips: Sequence[int]) -> ScoredCase:
-    """Return the answer that the mean over some of a study's videos gives."""
-    return replace(answer, predicted={name: values[list(clips)].mean(0) for name, values in answer.clips.items()})
+def _average_videos(prediction: ScoredCase, video_indices: Sequence[int]) -> ScoredCase:
+    """Return the prediction that results from mean pooling over some of a study's videos."""
+    means = {name: values[list(video_indices)].mean(0) for name, values in prediction.clips.items()}
+    return replace(prediction, predicted=means)
 
 
-def _weights(answer: ScoredCase) -> Floats:
-    """Return the weight of each video [N], as the mean over all that is predicted."""
-    found: Floats = np.nan_to_num(np.mean([weights.mean(1) for weights in answer.weights.values()], 0))
-    return found
+def _compute_video_weights(prediction: ScoredCase) -> Floats:
+    """Return the pooling weight of each video [N], averaged over all outputs and classes."""
+    video_weights: Floats = np.nan_to_num(np.mean([weights.mean(1) for weights in prediction.weights.values()], 0))
+    return video_weights
 
 
-def leading(case: Case, answer: ScoredCase) -> Case:
+def leading(case: Case, prediction: ScoredCase) -> Case:
     """Return the video to show for a case: of a study, the one with the largest weight."""
-    return case.clips[int(_weights(answer).argmax())] if answer.weights else case
+    return case.clips[int(_compute_video_weights(prediction).argmax())] if prediction.weights else case
 
 
-def _named(kind: str, output: OutputSpec, values: Floats) -> dict[str, float]:
+def _make_columns(kind: str, output: OutputSpec, values: Floats) -> dict[str, float]:
+    """Return the CSV cells ``kind/output``, or ``kind/output/label`` if the output has several labels."""
     labels = task_of(output).labels(output)
-    ends = [output.name] if len(labels) == 1 else [f"{output.name}/{label}" for label in labels]
-    return {f"{kind}/{end}": float(value) for end, value in zip(ends, values, strict=True)}
+    suffixes = [output.name] if len(labels) == 1 else [f"{output.name}/{label}" for label in labels]
+    return {f"{kind}/{suffix}": float(value) for suffix, value in zip(suffixes, values, strict=True)}
 
 
 def write_study_tables(
-    folder: Path, studies: Sequence[Answered], outputs: Sequence[OutputSpec], withheld: Mapping[str, str] | None = None
+    folder: Path,
+    studies: Sequence[PredictedStudy],
+    outputs: Sequence[OutputSpec],
+    withheld: Mapping[str, str] | None = None,
 ) -> None:
     """Write ``studies.csv``, with the standard deviation over videos as ``spread``, and ``clips.csv`` with weights."""
-    lines, clips = [], []
-    for study, answer in studies:
-        used, ids = _readable(answer), {"study_id": study.case_id, "group_id": study.group_id}
-        line = {**ids, "clips_used": len(used), "clips_found": study.metadata["clips"], "views": study.view}
-        line |= case_columns(answer, outputs)
+    study_rows = []
+    video_rows = []
+    for study, prediction in studies:
+        readable = _list_readable_videos(prediction)
+        ids = {"study_id": study.case_id, "group_id": study.group_id}
+        study_row = {**ids, "clips_used": len(readable), "clips_found": study.metadata["clips"], "views": study.view}
+        study_row |= case_columns(prediction, outputs)
         for output in outputs:
-            values = answer.clips[output.name][used]
-            line |= _named("spread", output, values.std(0, ddof=1) if len(used) > 1 else values[0] * math.nan)
-        lines.append(line)
-        for number, clip in enumerate(study.clips):
-            own: dict[str, Any] = {**ids, "case_id": clip.case_id, "view": clip.view}
-            own |= case_columns(_mean_of(answer, [number]), outputs) if number in used else {"problem": "unreadable"}
+            values = prediction.clips[output.name][readable]
+            spread = values.std(0, ddof=1) if len(readable) > 1 else values[0] * math.nan
+            study_row |= _make_columns("spread", output, spread)
+        study_rows.append(study_row)
+        for index, video in enumerate(study.clips):
+            video_row: dict[str, Any] = {**ids, "case_id": video.case_id, "view": video.view}
+            if index in readable:
+                video_row |= case_columns(_average_videos(prediction, [index]), outputs)
+            else:
+                video_row["problem"] = "unreadable"
             for output in outputs:
-                own |= _named("weight", output, answer.weights[output.name][number])
-            clips.append(own)
+                video_row |= _make_columns("weight", output, prediction.weights[output.name][index])
+            video_rows.append(video_row)
     reasons = {f"withheld/{name}": reason for name, reason in (withheld or {}).items()}
-    write_rows(folder / "studies.csv", [line | reasons for line in lines])
-    write_rows(folder / "clips.csv", [clip | reasons for clip in clips])
+    write_rows(folder / "studies.csv", [row | reasons for row in study_rows])
+    write_rows(folder / "clips.csv", [row | reasons for row in video_rows])
 
 
 def write_studies(scored: Scored) -> None:
-    """Write the tables of pooled answers, and ``studies.json`` for `read_studies`."""
-    answers = {row["case_id"]: row.scored for row in scored.rows if row.scored and row.scored.clips}
-    studies = {case.case_id: (case, answers[case.case_id]) for case in scored.cases if case.case_id in answers}
+    """Write the tables of study-level predictions, and ``studies.json`` for `read_studies`."""
+    predictions = {row["case_id"]: row.scored for row in scored.rows if row.scored and row.scored.clips}
+    studies = {case.case_id: (case, predictions[case.case_id]) for case in scored.cases if case.case_id in predictions}
     if not studies:
         return
-    metric, outputs = scored.scorer.metrics[0], scored.scorer.others
+    metric = scored.scorer.metrics[0]
+    outputs = scored.scorer.others
     assert isinstance(metric, CaseMetric)
     write_study_tables(scored.folder, list(studies.values()), outputs)
-    count = scored.scorer.settings.overlays
-    best, worst = best_and_worst(scored.rows, metric.name, scored.metrics[metric.name], count, outputs)
-    known = [(study, answer) for study, answer in studies.values() if answer.true]
-    found = {
+    num_examples = scored.scorer.settings.overlays
+    best, worst = best_and_worst(scored.rows, metric.name, scored.metrics[metric.name], num_examples, outputs)
+    labelled = [(study, prediction) for study, prediction in studies.values() if prediction.true]
+    summary = {
         "answered": len(studies),
         "metric": metric.column(metric.outputs[0]),
-        "scores": list(_scores(known, metric, scored.record["studies"]["pool"])),
-        "shown": [_shown(*studies[name], outputs) for name in (*best, *worst)],
+        "scores": list(_score_poolings(labelled, metric, scored.record["studies"]["pool"])),
+        "shown": [_describe_study(*studies[name], outputs) for name in (*best, *worst)],
     }
-    write_json(scored.folder / "studies.json", found)
+    write_json(scored.folder / "studies.json", summary)
 
 
-def _scores(studies: Sequence[Answered], metric: CaseMetric, pool: str) -> Iterator[dict[str, Any]]:
-    """Yield the metric of the pooled answers and of simpler ones, with 95 % intervals over patients."""
-    rivals = {f"pooled: {pool}": [answer for _, answer in studies]}
+def _score_poolings(studies: Sequence[PredictedStudy], metric: CaseMetric, pool: str) -> Iterator[dict[str, Any]]:
+    """Yield the metric for the model's pooling and for simpler alternatives, with 95 % intervals over patients.
+
+    The alternatives are the mean of all videos, the mean of each view, and no pooling.
+    """
+    by_pooling = {f"pooled: {pool}": [prediction for _, prediction in studies]}
     if pool != "mean":
-        rivals["mean of all videos"] = [_mean_of(answer, _readable(answer)) for _, answer in studies]
-    views = sorted({clip.view for study, _ in studies for clip in study.clips if clip.view})
-    for view in views if len(views) > 1 else ():
-        own = [(answer, [n for n in _readable(answer) if study.clips[n].view == view]) for study, answer in studies]
-        rivals[f"view {view} alone"] = [_mean_of(answer, clips) for answer, clips in own if clips]
+        by_pooling["mean of all videos"] = [
+            _average_videos(prediction, _list_readable_videos(prediction)) for _, prediction in studies
+        ]
+    views = sorted({video.view for study, _ in studies for video in study.clips if video.view})
+    if len(views) > 1:
+        for view in views:
+            view_predictions = []
+            for study, prediction in studies:
+                if indices := [index for index in _list_readable_videos(prediction) if study.clips[index].view == view]:
+                    view_predictions.append(_average_videos(prediction, indices))
+            by_pooling[f"view {view} alone"] = view_predictions
+    column = metric.column(metric.outputs[0])
 
     def score(cases: Sequence[ScoredCase]) -> dict[str, float]:
-        return {"value": metric.summarise(cases).get(metric.column(metric.outputs[0]), math.nan)}
+        return {"value": metric.summarise(cases).get(column, math.nan)}
 
-    def line(name: str, cases: Sequence[ScoredCase], *value: float) -> dict[str, Any]:
-        return {"name": name, "answers": len(cases), "patients": len(by_group(cases)), "value": value}
+    def make_row(name: str, cases: Sequence[ScoredCase], *value_and_interval: float) -> dict[str, Any]:
+        return {"name": name, "answers": len(cases), "patients": len(by_group(cases)), "value": value_and_interval}
 
-    for name, cases in rivals.items():
+    for name, cases in by_pooling.items():
         if cases:
-            patients = count_patients(metric, by_group(cases).values())[metric.column(metric.outputs[0])]
-            found = bound_share(bootstrap(by_group(cases), score, resamples=1000)["value"], patients)
-            yield line(name, cases, found.value, found.low, found.high)
-    videos = [_mean_of(answer, [number]) for _, answer in studies for number in _readable(answer)]
-    yield line("each video by itself", videos, score(videos)["value"], math.nan, math.nan)  # too many to resample
+            patients = count_patients(metric, by_group(cases).values())[column]
+            interval = bound_share(bootstrap(by_group(cases), score, resamples=1000)["value"], patients)
+            yield make_row(name, cases, interval.value, interval.low, interval.high)
+    videos = [
+        _average_videos(prediction, [index]) for _, prediction in studies for index in _list_readable_videos(prediction)
+    ]
+    yield make_row("each video by itself", videos, score(videos)["value"], math.nan, math.nan)  # too many to resample
 
 
-def _shown(study: Case, answer: ScoredCase, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
-    """Return a study's answer in words, and a frame, answer and weight for each of its top videos."""
+def _describe_study(study: Case, prediction: ScoredCase, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
+    """Return a study's prediction as text, with a thumbnail, prediction and weight for each of its top videos."""
 
-    def words(case: ScoredCase) -> str:
+    def format_prediction(case: ScoredCase) -> str:
         return "; ".join(line for output in outputs for line in task_of(output).words(output, case))
 
-    weights, clips = _weights(answer), []
-    for number in sorted(_readable(answer), key=lambda number: -weights[number])[:SHOWN]:
-        clip = study.clips[number]
+    weights = _compute_video_weights(prediction)
+    videos = []
+    for index in sorted(_list_readable_videos(prediction), key=lambda index: -weights[index])[:MAX_SHOWN_VIDEOS]:
+        video = study.clips[index]
         try:
-            image = Image.fromarray(read_shown(clip, clip.frames // 2))
+            image = Image.fromarray(read_shown(video, video.frames // 2))
         except DataError:  # damaged since it was predicted
             continue
-        image = image.resize(fitted_size(image.height, image.width, 1, 192, clip.shown_aspect)[::-1])
-        own = {"id": clip.case_id, "view": clip.view, "words": words(replace(_mean_of(answer, [number]), true={}))}
-        clips.append({**own, "weight": float(weights[number]), "image": data_uri(as_webp(image), "image/webp")})
-    return {"id": study.case_id, "words": words(answer), "clips": clips}
+        image = image.resize(fitted_size(image.height, image.width, 1, _THUMBNAIL_SIDE, video.shown_aspect)[::-1])
+        videos.append(
+            {
+                "id": video.case_id,
+                "view": video.view,
+                "words": format_prediction(replace(_average_videos(prediction, [index]), true={})),
+                "weight": float(weights[index]),
+                "image": data_uri(as_webp(image), "image/webp"),
+            }
+        )
+    return {"id": study.case_id, "words": format_prediction(prediction), "clips": videos}
 
 
 @dataclass(frozen=True)
 class Studies:
-    """What a page shows of pooled answers: the scores of each way of pooling, and the best and worst studies."""
+    """The page's section on studies: the ``scores`` of each pooling method, and the best and worst studies."""
 
     scores: Table
     shown: Sequence[Mapping[str, Any]]
 
 
 def read_studies(run: RunData) -> Studies | None:
-    """Read ``studies.json``; None if answers are not pooled."""
-    found = read_json(run.directory / "studies.json")
-    if not found or not run.record.get("studies"):
+    """Read ``studies.json``; None if the predictions are not pooled over studies."""
+    summary = read_json(run.directory / "studies.json")
+    if not summary or not run.record.get("studies"):
         return None
-    head = ["answer from", f"{name_with_arrow(run.results, found['metric'])} (95 % interval)", "answers", "patients"]
+    head = ["answer from", f"{name_with_arrow(run.results, summary['metric'])} (95 % interval)", "answers", "patients"]
     rows = [
         [score["name"], in_brackets(*map(as_float, score["value"])), str(score["answers"]), str(score["patients"])]
-        for score in found["scores"]
+        for score in summary["scores"]
     ]
     lead = (
-        f"{found['answered']} of {run.record['studies']['studies']} studies got an answer. Intervals resample "
+        f"{summary['answered']} of {run.record['studies']['studies']} studies got an answer. Intervals resample "
         "patients. Below are the best and the worst answers, with the videos that spoke for them; clips.csv has the "
         "weights of all."
     )
-    return Studies(Table("One answer per study", head, rows, lead), found["shown"])
+    return Studies(Table("One answer per study", head, rows, lead), summary["shown"])

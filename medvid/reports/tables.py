@@ -10,77 +10,88 @@ from medvid.reports.result_tables import name_with_arrow
 from medvid.reports.rundata import RunData
 from medvid_core.runs.stored import StoredRun
 
-MOST_CLASSES = 12
+MAX_CLASS_COLUMNS = 12
 """Maximum number of columns for classes."""
 
 
 def tabulate_by_class(run: RunData) -> Table:
     """Return a line for each metric: the model overall and by class, then the live score and the baselines."""
-    lines = metric_lines(run)
+    lines = group_metric_columns(run)
     labels = [label for label in run.results.classes if any(label in columns for columns in lines.values())]
-    if len(labels) == 1 and all(_repeats_whole(run, columns, labels[0]) for columns in lines.values()):
+    if len(labels) == 1 and all(_equals_overall_value(run, columns, labels[0]) for columns in lines.values()):
         labels = []
-    shown = labels[:MOST_CLASSES]
+    shown_labels = labels[:MAX_CLASS_COLUMNS]
     others = run.results.rows_and_baselines[1:]
     rows = [
         [
             name_with_arrow(run.results, line, name_number(run, line)),
-            *(_cell(run, columns[label]) if label in columns else "" for label in ["", *shown]),
+            *(_format_cell(run, columns[label]) if label in columns else "" for label in ["", *shown_labels]),
             *(number(other[line].value) for other in others),
         ]
         for line, columns in lines.items()
     ]
-    head = ["metric", "all classes" if shown else "model", *shown, *(other.label for other in others)]
-    styles = ["headline" if line == run.headline else "part" if "/" in line else "" for line in lines]
-    return Table("Metrics", head, rows, _lead(run, lines, len(labels)), styles=styles)
+    head = ["metric", "all classes" if shown_labels else "model", *shown_labels, *(other.label for other in others)]
+    styles = [_choose_row_style(run, line) for line in lines]
+    return Table("Metrics", head, rows, _format_legend(run, lines, len(labels)), styles=styles)
 
 
-def _repeats_whole(run: RunData, columns: dict[str, str], label: str) -> bool:
-    """Whether a line has no other value for a class than for all classes."""
+def _choose_row_style(run: RunData, line: str) -> str:
+    """Return the CSS class of a line: the headline metric, a component of a metric, or neither."""
+    if line == run.headline:
+        return "headline"
+    return "part" if "/" in line else ""
+
+
+def _equals_overall_value(run: RunData, columns: dict[str, str], label: str) -> bool:
+    """Return whether a line has no value for a class, or the same as for all classes together."""
     return label not in columns or ("" in columns and math.isclose(run.result(columns[label]), run.result(columns[""])))
 
 
-def metric_lines(run: RunData) -> dict[str, dict[str, str]]:
-    """Return class → column for each line of the table, named by its column over all classes; "" means all classes.
+def group_metric_columns(run: RunData) -> dict[str, dict[str, str]]:
+    """Group the result columns into the lines of the table, such as ``{"dice": {"": "dice", "lv": "dice/lv"}}``.
 
-    Lines come in the order of the metrics, a metric before its parts. Values that are undefined everywhere, or only
-    repeat another, are left out.
+    Each line maps a class to its column, and "" to the column for all classes. Lines are in the order of the metrics,
+    each metric before its components. Values that are undefined or only repeat another are omitted.
     """
-    found: dict[str, dict[str, str]] = {}
+    lines: dict[str, dict[str, str]] = {}
     for column in run.columns:
-        line, label = run.taken_apart(column)
+        line, label = run.split_off_class(column)
         if line.endswith(("/true", "/predicted")):  # the measurements have their means, over the cases with both
             continue
         if run.results.rows[0][column].is_defined and not run.results.is_redundant(column):
-            found.setdefault(line, {})[label] = column
+            lines.setdefault(line, {})[label] = column
     order = list(run.metrics)
-    return {line: found[line] for line in sorted(found, key=lambda line: (order.index(metric_of(line)), "/" in line))}
+    return {line: lines[line] for line in sorted(lines, key=lambda line: (order.index(metric_of(line)), "/" in line))}
 
 
-def _lead(run: RunData, lines: dict[str, dict[str, str]], classes: int) -> str:
-    """Explain the numbers of a table that would have columns for so many ``classes``."""
+def _format_legend(run: RunData, lines: dict[str, dict[str, str]], num_classes: int) -> str:
+    """Return the text above the table, which explains its notation."""
     overall = [columns[""] for columns in lines.values() if "" in columns]
     means = [column for column in overall if run.of_cases(column)]
     if len(run.scored) < 2 or not means:
-        what = "↑ higher is better, ↓ lower is better."
+        legend = "↑ higher is better, ↓ lower is better."
     elif len(means) == len(overall):
-        what = "Mean ± standard deviation over cases; ↑ higher is better, ↓ lower is better."
+        legend = "Mean ± standard deviation over cases; ↑ higher is better, ↓ lower is better."
     else:
-        what = (
+        legend = (
             "With ±: mean and standard deviation over cases; without: one value for all cases together. ↑ "
             "higher is better, ↓ lower is better."
         )
-    more = max(0, classes - MOST_CLASSES)
-    about = " The trivial baselines are given over all classes." if classes and run.results.baselines else ""
+    num_hidden = max(0, num_classes - MAX_CLASS_COLUMNS)
+    baseline_note = (
+        " The trivial baselines are given over all classes." if num_classes and run.results.baselines else ""
+    )
     untrained = (run.record.get("baselines") or {}).get("untrained")
     if untrained and any(name in run.columns and name not in untrained for name in run.metrics):
-        about += " Metrics that were added for these data are not computed for the baselines."
-    return what + about + (f" {counted(more, 'more class')} in {StoredRun.RECORD}." if more else "")
+        baseline_note += " Metrics that were added for these data are not computed for the baselines."
+    return (
+        legend + baseline_note + (f" {counted(num_hidden, 'more class')} in {StoredRun.RECORD}." if num_hidden else "")
+    )
 
 
-def _cell(run: RunData, column: str) -> str:
-    """Return a value, with the standard deviation if it is a mean over cases, and their number if not all have it."""
+def _format_cell(run: RunData, column: str) -> str:
+    """Format a value, with the standard deviation of a mean over cases, and their number if some cases lack it."""
     value = run.results.rows[0][column]
-    cases = len(run.values(column))
+    num_cases = len(run.values(column))
     text = with_deviation(value.value, value.deviation)
-    return f"{text} ({counted(cases, 'case')})" if 0 < cases < run.results.cases else text
+    return f"{text} ({counted(num_cases, 'case')})" if 0 < num_cases < run.results.cases else text

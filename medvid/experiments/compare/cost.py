@@ -1,7 +1,7 @@
-"""What a trained model costs: parameters, operations, time, memory and energy, on its own data.
+"""The inference cost of a trained model on its data set: parameters, operations, time, memory and energy.
 
-The true cost is that of a whole video, from its file to the answers (`VideoCost`). The network alone is measured too,
-on one window of the model's clip length that is already in memory.
+The main figure is the end-to-end cost of a whole video, from its file to the predictions (`VideoCost`). The network
+alone is measured too, on one clip that is already in memory.
 """
 
 import math
@@ -24,7 +24,7 @@ from medvid.cohort.preparation import plan_clip_steps, plan_preparation
 from medvid.evaluation.pointing import pointing_of
 from medvid.experiments.compare.energy import Energy, measure_energy
 from medvid.experiments.compare.operations import Operations, count_operations
-from medvid.experiments.compare.whole_video import WholeVideo, find_own_case
+from medvid.experiments.compare.whole_video import VideoBenchmark, load_first_test_case
 from medvid.media.fan import find_crop
 from medvid.prediction.predictor import Predictor
 from medvid.system.devices import create_accelerator
@@ -41,10 +41,12 @@ from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 
 MIB = 2**20
-_LEAST_S = 0.2
-"""Short calls are repeated for at least so long, as `timeit` does."""
-_REPEATS = 3
-"""Timed calls for a video and for a batch, of which only the median is shown."""
+_MIN_TIMING_S = 0.2
+"""Fast calls are repeated for at least this many seconds, as in `timeit`."""
+_NUM_REPEATS = 3
+"""The number of timed calls for a video and for a batch. Only their median is reported."""
+_MAX_IDLE_LOAD = 0.5
+"""A machine with a higher load average counts as busy."""
 
 
 @dataclass(frozen=True)
@@ -52,10 +54,10 @@ class CostSettings:
     """How long to measure. The defaults take a few seconds, or three passes of a video if these take longer.
 
     Attributes:
-        runs: timed calls for one clip. With 20, the slowest is about the 95th percentile.
-        seconds: time after which fewer calls are enough; energy is measured over the same time.
+        runs: number of timed calls for one clip. With 20, the slowest is about the 95th percentile.
+        seconds: time limit for these calls; energy is measured over the same time.
         idle_seconds: time over which the energy of the idle device is measured.
-        batch_sizes: clips at once, for throughput; batches that are too large or too slow are left out.
+        batch_sizes: the batch sizes tried for throughput. Those that are too large or too slow are skipped.
     """
 
     runs: int = 20
@@ -86,7 +88,7 @@ class Estimate:
     Attributes:
         macs: multiply-accumulate operations for one clip.
         acs: additions caused by spikes.
-        spike_rates: layer that receives spikes → share of its inputs that are 1.
+        spike_rates: for each layer that receives spikes, the fraction of its inputs that are 1.
         energy_j: joules.
     """
 
@@ -98,12 +100,12 @@ class Estimate:
 
 @dataclass(frozen=True)
 class VideoCost:
-    """The cost of everything that a video passes through in prediction; NaN or None for what was not measured.
+    """The end-to-end cost of predicting a video, per frame; NaN or None for what was not measured.
 
     Attributes:
-        frames: of the video. All other values are for one of its frames, whether or not the network sees that one.
+        frames: the length of the video. The other values are divided by it, even if the network skips frames.
         seconds: the median time.
-        preparing_s: the part of it that preprocessing takes.
+        preparing_s: the portion of that time spent on preprocessing.
         joules: the measured energy of the whole device.
         estimated_joules: as in `Estimate`.
     """
@@ -120,8 +122,8 @@ class Cost:
     """What a model costs, and under which conditions that was measured.
 
     Attributes:
-        parameters: all of them.
-        trained_parameters: those that training changed.
+        parameters: total number of parameters.
+        trained_parameters: number of parameters that were not frozen in training.
         gflop_per_clip: operations for one clip in 10⁹; a multiplication with an addition counts as two.
         gflop_per_frame: the operations of a whole video, with all its windows and networks, for each of its frames.
         latency_s: median seconds for a single clip.
@@ -130,17 +132,17 @@ class Cost:
         timed_calls: number of timed calls.
         clips_per_s: throughput at the best batch size.
         best_batch: that batch size.
-        memory: for a single clip.
+        memory: peak memory for a single clip and for a whole video.
         energy: measured for a single clip.
         estimate: from published energies of single operations; separate from all measurements.
         frames: frames of a clip.
         size: height and width of a frame in pixels.
         device: description of the device used.
         threads: PyTorch's threads.
-        precision: of the parameters.
-        scan: how selective scans were computed; empty if there are none.
-        versions: of Python and PyTorch.
-        load_average: processes that wanted to run in the minute before our first one started; None if unknown.
+        precision: the dtypes of the parameters.
+        scan: the backend of the selective scans; empty if there are none.
+        versions: the versions of Python and PyTorch.
+        load_average: the system's one-minute load average before medvid started; None if unknown.
         video: the cost of a whole video.
     """
 
@@ -170,12 +172,12 @@ class Cost:
     @property
     def was_busy(self) -> bool:
         """Whether other programs are known to have loaded the machine."""
-        return self.load_average is not None and self.load_average > 0.5
+        return self.load_average is not None and self.load_average > _MAX_IDLE_LOAD
 
 
 @indexed_once()
 def measure_cost(directory: Path, device: torch.device, settings: CostSettings, load_average: float | None) -> Cost:
-    """Measure the model of a finished run on its own data.
+    """Measure the inference cost of a finished run's model on the run's data set.
 
     Args:
         directory: the run directory.
@@ -188,89 +190,96 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
     """
     predictor = Predictor.load(directory, device=device)
     model = predictor.model
-    sample = own_sample(directory, predictor.accelerator)
+    sample = load_first_test_clip(directory, predictor.accelerator)
     batch = to_device(collate([sample]), device)
-    run = caller(model, batch, device)
-    whole = WholeVideo(predictor, directory)
-    counted = count_operations(model, lambda: model(batch))
-    of_video = count_operations(model, whole)
-    memory = Memory(measure_memory_mib(model, run, device), measure_memory_mib(model, whole, device))
-    time_calls(run, 1, settings.seconds)  # to warm up
-    times = time_calls(run, settings.runs, settings.seconds)
+    run_clip = make_inference_call(model, batch, device)
+    run_video = VideoBenchmark(predictor, directory)
+    clip_operations = count_operations(model, lambda: model(batch))
+    video_operations = count_operations(model, run_video)
+    memory = Memory(measure_memory_mib(model, run_clip, device), measure_memory_mib(model, run_video, device))
+    time_calls(run_clip, 1, settings.seconds)  # to warm up
+    times = time_calls(run_clip, settings.runs, settings.seconds)
     latency_s = statistics.median(times)
-    best, rate = throughput(model, sample, device, settings, memory.model_and_clip, latency_s)
+    best_batch_size, clips_per_s = measure_throughput(model, sample, device, settings, memory.model_and_clip, latency_s)
     parameters = sum(parameter.numel() for parameter in model.parameters())
     record = StoredRun(directory).training_record
     return Cost(
         parameters=parameters,
         trained_parameters=record.get("model", {}).get("trained_parameters", parameters),
-        gflop_per_clip=counted.executed / 1e9,
-        gflop_per_frame=of_video.executed / 1e9 / whole.frames,
+        gflop_per_clip=clip_operations.executed / 1e9,
+        gflop_per_frame=video_operations.executed / 1e9 / run_video.frames,
         latency_s=latency_s,
         latency_p95_s=float(np.percentile(times, 95)),
         latency_min_s=min(times),
         timed_calls=len(times),
-        clips_per_s=rate,
-        best_batch=best,
+        clips_per_s=clips_per_s,
+        best_batch=best_batch_size,
         memory=memory,
-        energy=measure_energy(run, device, settings.seconds, settings.idle_seconds),
-        estimate=Estimate(counted.macs, counted.acs, dict(counted.spike_rates), counted.estimated_joules),
+        energy=measure_energy(run_clip, device, settings.seconds, settings.idle_seconds),
+        estimate=Estimate(
+            clip_operations.macs,
+            clip_operations.acs,
+            dict(clip_operations.spike_rates),
+            clip_operations.estimated_joules,
+        ),
         frames=predictor.info.frames,
         size=predictor.info.size,
         device=describe_device(device),
         threads=torch.get_num_threads(),
-        precision=", ".join(sorted({str(p.dtype).removeprefix("torch.") for p in model.parameters()})),
+        precision=", ".join(sorted({str(parameter.dtype).removeprefix("torch.") for parameter in model.parameters()})),
         scan=predictor.scan["backend"] if predictor.scan else "",
         versions={"python": platform.python_version(), "torch": torch.__version__},
         load_average=load_average,
-        video=_measure_video(whole, of_video, device, settings),
+        video=_measure_video(run_video, video_operations, device, settings),
     )
 
 
-def _measure_video(whole: WholeVideo, counted: Operations, device: torch.device, settings: CostSettings) -> VideoCost:
-    """Time a video that has been taken once before, so that no kernel is still compiled."""
-    seconds = statistics.median(time_calls(whole, _REPEATS, settings.seconds / 2))
-    joules = measure_energy(whole, device, settings.seconds, idle_seconds=0.0).joules_per_call
+def _measure_video(
+    run_video: VideoBenchmark, operations: Operations, device: torch.device, settings: CostSettings
+) -> VideoCost:
+    """Measure time and energy per frame. The video must have been run once before, so that all kernels are compiled."""
+    seconds = statistics.median(time_calls(run_video, _NUM_REPEATS, settings.seconds / 2))
+    joules = measure_energy(run_video, device, settings.seconds, idle_seconds=0.0).joules_per_call
     return VideoCost(
-        frames=whole.frames,
-        seconds=seconds / whole.frames,
-        preparing_s=whole.preparing_s / whole.frames,
-        joules=None if joules is None else joules / whole.frames,
-        estimated_joules=counted.estimated_joules / whole.frames,
+        frames=run_video.frames,
+        seconds=seconds / run_video.frames,
+        preparing_s=run_video.preparing_s / run_video.frames,
+        joules=None if joules is None else joules / run_video.frames,
+        estimated_joules=operations.estimated_joules / run_video.frames,
     )
 
 
-def own_sample(directory: Path, accelerator: Accelerator | None = None) -> Sample:
-    """Return the first clip of the first case on which a run was scored, as the model sees it.
+def load_first_test_clip(directory: Path, accelerator: Accelerator | None = None) -> Sample:
+    """Return the first clip of a run's first test case, preprocessed as the model's input.
 
-    Among several processes, give the ``accelerator`` of a predictor that works alone.
+    In a distributed run, pass the ``accelerator`` of a single-process predictor.
 
     Raises:
         MedvidError: the run's data are missing or cannot be read.
     """
-    composed, case = find_own_case(directory)
-    clip = composed.config.clip
-    spec = composed.input_spec
-    evaluate = composed.config.evaluate
-    preparation = plan_preparation(registry(), composed.config.preprocess, spec.streams)
+    resolved, case = load_first_test_case(directory)
+    clip = resolved.config.clip
+    spec = resolved.input_spec
+    evaluate = resolved.config.evaluate
+    preparation = plan_preparation(registry(), resolved.config.preprocess, spec.streams)
     steps = plan_clip_steps(registry(), spec.streams, preparation, [case])
     if preparation is not None:
-        config = composed.config
+        config = resolved.config
         prepared = preparation.prepare(
             [drop_masks(case)], config.cache, accelerator or create_accelerator(), Progress(enabled=False)
         )
         case = prepared.cases[case.case_id]
     clips = ClipPlan(clip, spec, steps, find_crop=find_crop)
     sample = clips.read(case, *clips.window(case), masks=False)
-    if pointing := pointing_of(composed.model, evaluate):
-        found: Any = pointing.annotated(case, evaluate.prompt)
-        # treated as one of the first frame wherever it is: the cost is the same
-        prompts = () if found is None else found.prompts
+    if pointing := pointing_of(resolved.model, evaluate):
+        annotated: Any = pointing.annotated(case, evaluate.prompt)
+        # Every prompt is placed on the first frame, since its frame does not affect the cost.
+        prompts = () if annotated is None else annotated.prompts
         sample["prompts"] = [prompt.to_model(0, sample["affine"], clip.size) for prompt in prompts]
     return sample
 
 
-def caller(model: nn.Module, batch: Batch, device: torch.device) -> Callable[[], None]:
+def make_inference_call(model: nn.Module, batch: Batch, device: torch.device) -> Callable[[], None]:
     """Return a function that calls the model and returns when the device has finished."""
 
     def run() -> None:
@@ -283,18 +292,22 @@ def caller(model: nn.Module, batch: Batch, device: torch.device) -> Callable[[],
 
 
 def time_calls(run: Callable[[], None], calls: int, seconds: float) -> list[float]:
-    """Return the seconds of so many calls, or of more if they are short. No further call starts after ``seconds``."""
+    """Return the duration of each call in seconds.
+
+    There are ``calls`` calls, or more if together they take less than `_MIN_TIMING_S`. No call except the first starts
+    after ``seconds`` have passed.
+    """
     times: list[float] = []
-    spent = 0.0
-    while not times or (spent < seconds and (len(times) < calls or spent < _LEAST_S)):
-        before = time.perf_counter()
+    elapsed_s = 0.0
+    while not times or (elapsed_s < seconds and (len(times) < calls or elapsed_s < _MIN_TIMING_S)):
+        start_time = time.perf_counter()
         run()
-        times.append(time.perf_counter() - before)
-        spent += times[-1]
+        times.append(time.perf_counter() - start_time)
+        elapsed_s += times[-1]
     return times
 
 
-def throughput(
+def measure_throughput(
     model: nn.Module,
     sample: Sample,
     device: torch.device,
@@ -310,52 +323,50 @@ def throughput(
         device: where it runs.
         settings: batch sizes, and how long to measure.
         clip_mib: memory of one clip. A batch that would take more than half of the free memory is not tried.
-        clip_s: the time of one clip. A batch that would take too long is not tried: less already fills the device.
+        clip_s: the time of one clip. A batch that would take too long is skipped: a smaller one saturates the device.
     """
-    best = 1
+    best_size = 1
     best_rate = 1 / clip_s
-    room = _free_mib(device) / 2
+    budget_mib = _get_free_mib(device) / 2
     deadline = time.perf_counter() + 2 * settings.seconds
     for size in sorted(set(settings.batch_sizes) - {1}):
-        if size * clip_mib > room:
+        if size * clip_mib > budget_mib:
             break
         if time.perf_counter() + 2 * size / best_rate > deadline:  # one call warms up, and one is timed
             break
         try:
-            run = caller(model, to_device(collate([sample] * size), device), device)
+            run = make_inference_call(model, to_device(collate([sample] * size), device), device)
             run()
-            times = time_calls(run, _REPEATS, settings.seconds / len(settings.batch_sizes))
+            times = time_calls(run, _NUM_REPEATS, settings.seconds / len(settings.batch_sizes))
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
             break
         rate = size / statistics.median(times)
         if rate > best_rate:
-            best = size
+            best_size = size
             best_rate = rate
-        elif size > 2 * best:  # a single slow timing may be noise
+        elif size > 2 * best_size:  # a single slow timing may be noise
             break
-    return best, best_rate
+    return best_size, best_rate
 
 
-# memory
-
-
-def _free_mib(device: torch.device) -> float:
-    """Return the free memory."""
+def _get_free_mib(device: torch.device) -> float:
+    """Return the free memory of a GPU, or the host memory available to this process, in MiB."""
     if device.type == "cuda":
         return torch.cuda.mem_get_info(device)[0] / MIB
     return Share.here().memory / MIB
 
 
 def measure_memory_mib(model: nn.Module, work: Callable[[], object], device: torch.device) -> float:
-    """Return the peak memory of some work with a model: the weights that it keeps, and the tensors that it makes.
+    """Return the peak memory of ``work`` in MiB: the model's weights plus the tensors that the work allocates.
 
-    The weights of other networks that it calls count too. Nothing else that the process holds does, so that the result
-    is the same after any other row. Only a CUDA GPU also reports the workspace inside a single operation.
+    The weights of other networks that it calls are included. Other memory of the process is not, so the result does
+    not depend on which rows were measured before. Only a CUDA GPU also reports the workspace inside an operation.
     """
-    modules = weakref.WeakSet([model])  # a network that the work loads and drops is among the tensors that it makes
+    # Weak references: a network that the work loads and frees again is already counted among its allocations.
+    modules = weakref.WeakSet([model])
     with register_module_forward_pre_hook(lambda module, inputs: modules.add(module)):
-        made_bytes = peak_bytes(work, device)
+        allocated_bytes = peak_bytes(work, device)
     weights = {tensor for module in modules for tensor in (*module.parameters(), *module.buffers())}
-    return (sum(tensor.nbytes for tensor in weights) + made_bytes) / MIB
+    return (sum(tensor.nbytes for tensor in weights) + allocated_bytes) / MIB

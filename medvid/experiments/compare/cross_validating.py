@@ -8,9 +8,9 @@ from pathlib import Path
 from medvid.evaluation.staleness import Inputs, check_result, check_video_files
 from medvid.experiments.continuing import add_metrics, list_inputs, restore_original_defaults
 from medvid.experiments.cv.cv import check_split, train_and_pool
-from medvid.experiments.cv.folds import agree_on_folds, find_fold_runs
-from medvid.experiments.cv.grid import Point
-from medvid.experiments.cv.options import CvOptions, Search
+from medvid.experiments.cv.folds import find_fold_runs, load_or_create_folds
+from medvid.experiments.cv.grid import GridPoint
+from medvid.experiments.cv.options import CvOptions, GridSearch
 from medvid.experiments.train_many import (
     CheckModel,
     Contender,
@@ -28,7 +28,7 @@ from medvid_core.runs.stored import StoredRun
 
 
 def check_same_design(out: Path, folds: int | None) -> None:
-    """Refuse to cross-validate in a folder that was begun on one split, and the reverse."""
+    """Raise a `ConfigError` if ``out`` holds runs on a single split and folds are requested, or the reverse."""
     if folds is None and StoredRun.find(out, "*/seed*/fold*"):
         raise ConfigError(f"{out} holds cross-validations. Give the same --folds again, or choose another --out.")
     if folds is not None and StoredRun.find(out, "*/seed*"):
@@ -44,38 +44,48 @@ def cross_validate_rows(
     progress: Progress,
     check_model: CheckModel,
 ) -> dict[str, list[Path]]:
-    """Do what `train_rows` does, with a cross-validation on ``out/folds.json`` in place of each run."""
-    numbers = list_seeds(rows, seeds)
-    first = compose_first(rows, data)
-    check_split(first)
-    weights = next((row.settled.weights for row in rows if row.settled.weights), None)
-    divided = agree_on_folds(out, replace(first, weights_file=weights), options.folds, progress)
-    on_folds = as_word("split.file", str(StoredRun(out).folds_file.resolve()))
+    """Cross-validate every row with every seed on ``out/folds.json``, and return the folders by row name.
 
-    def prepare(row: Contender, seed: int) -> Search:
-        return Search(partial(compose_row, row, first, on_folds, f"seed={seed}"), [Point("", ())], row.settled)
+    This is the counterpart of `train_rows`, with a cross-validation in place of each run.
+    """
+    seed_values = list_seeds(rows, seeds)
+    first_config = compose_first(rows, data)
+    check_split(first_config)
+    weights = next((row.plan_and_weights.weights for row in rows if row.plan_and_weights.weights), None)
+    cv_data = load_or_create_folds(out, replace(first_config, weights_file=weights), options.folds, progress)
+    folds_override = as_word("split.file", str(StoredRun(out).folds_file.resolve()))
 
-    searches = [{runs_of(out, row.name) / f"seed{n}": prepare(row, n) for n in numbers} for row in rows]
+    def prepare(row: Contender, seed: int) -> GridSearch:
+        return GridSearch(
+            partial(compose_row, row, first_config, folds_override, f"seed={seed}"),
+            [GridPoint("", ())],
+            row.plan_and_weights,
+        )
+
+    searches = [{runs_of(out, row.name) / f"seed{seed}": prepare(row, seed) for seed in seed_values} for row in rows]
     first_folds = [
-        {folder / "fold0": search.compose_with("split.fold=0") for folder, search in of_row.items()}
-        for of_row in searches
+        {folder / "fold0": search.compose_with("split.fold=0") for folder, search in row_searches.items()}
+        for row_searches in searches
     ]
-    configs = [restore_original_defaults(asked, lambda line: None) for asked in first_folds]
+    configs = [restore_original_defaults(row_configs, lambda line: None) for row_configs in first_folds]
     missing_metrics = list_missing_metrics(configs, check_rows(rows, configs, check_model))
     configs = list(map(add_metrics, configs, missing_metrics, strict=True))
-    for row, of_row in zip(rows, configs, strict=True):  # so that no row is trained before a later one is refused
-        for directory, composed in of_row.items():
-            check_result(directory, list_inputs(directory, composed, row.settled, divided.data, {}))
-            for fold in find_fold_runs(directory.parent):  # these have learnt from the test cases of the first
-                check_result(fold.path, Inputs(data=divided.data))
-    check_video_files(out, divided.data.index.cases)
+
+    # Check all existing results first, so that no row is trained before a later one is rejected.
+    for row, row_configs in zip(rows, configs, strict=True):
+        for directory, resolved in row_configs.items():
+            check_result(directory, list_inputs(directory, resolved, row.plan_and_weights, cv_data.data, {}))
+            for fold in find_fold_runs(directory.parent):  # these were trained on the test cases of the first fold
+                check_result(fold.path, Inputs(data=cv_data.data))
+    check_video_files(out, cv_data.data.index.cases)
+
     jobs = [
-        (row, folder, replace(search, further_metrics=metrics))
-        for row, of_row, metrics in zip(rows, searches, missing_metrics, strict=True)
-        for folder, search in of_row.items()
+        (row, folder, replace(search, extra_metrics=metrics))
+        for row, row_searches, metrics in zip(rows, searches, missing_metrics, strict=True)
+        for folder, search in row_searches.items()
     ]
-    jobs.sort(key=lambda job: not job[0].is_derived)
+    jobs.sort(key=lambda job: not job[0].is_derived)  # derived models first
     for number, (row, folder, search) in enumerate(jobs, 1):
         progress.say(f"row      {number} of {len(jobs)}, {row.name} with seed {search.compose_with().config.seed}")
         train_and_pool(search, options, folder, progress)
-    return {row.name: list(of_row) for row, of_row in zip(rows, searches, strict=True)}
+    return {row.name: list(row_searches) for row, row_searches in zip(rows, searches, strict=True)}

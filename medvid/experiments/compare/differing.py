@@ -3,14 +3,14 @@
 from collections.abc import Iterable, Mapping, Sequence
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.experiments.compare.grouping import NOT_OF_THE_RECIPE, hide_folders
+from medvid.experiments.compare.grouping import NON_RECIPE_KEYS, hide_folders
 from medvid.formatting import UNDEFINED, joined
 from medvid.own.specs import is_own
 from medvid.reports.render.tables import Table
 from medvid.settings.parsing import format_value
 
 _NOT_LISTED = ("model.name", "split.file", "split.fold")
-_MOST_ON_CONSOLE = 8
+_MAX_KEYS_ON_CONSOLE = 8
 
 
 def find_differing_settings(groups: Mapping[str, Sequence[FinishedRun]]) -> dict[str, dict[str, str]]:
@@ -22,24 +22,29 @@ def find_differing_settings(groups: Mapping[str, Sequence[FinishedRun]]) -> dict
     rows = {name: _describe_row(group) for name, group in groups.items()}
     runs = [group[0] for group in groups.values()]
     for settings, run in zip(rows.values(), runs, strict=True):
-        namesakes = [other for other in runs if other.model_name == run.model_name]
-        if number := _number_code(run, namesakes, "network"):
+        same_name_runs = [other for other in runs if other.model_name == run.model_name]
+        if number := _find_code_version(run, same_name_runs, "network"):
             settings["model"] = f"{run.model_name} (code {number})"
-        elif not is_own(run.info.name) and len({other.info.name for other in namesakes}) > 1:
+        elif not is_own(run.info.name) and len({other.info.name for other in same_name_runs}) > 1:
             settings["model"] = run.info.name
         loss = run.settings.get("loss.name")
-        if number := _number_code(run, [other for other in runs if other.settings.get("loss.name") == loss], "loss"):
+        if number := _find_code_version(
+            run, [other for other in runs if other.settings.get("loss.name") == loss], "loss"
+        ):
             settings["loss.name"] = f"{loss} (code {number})"
-    listed = dict.fromkeys(key for settings in rows.values() for key in settings)
-    keys = sorted(listed, key=lambda key: key.startswith("evaluate."))  # these matter least
+    all_keys = dict.fromkeys(key for settings in rows.values() for key in settings)
+    keys = sorted(all_keys, key=lambda key: key.startswith("evaluate."))  # these matter least
     differing = [key for key in keys if len({settings[key] for settings in rows.values() if key in settings}) > 1]
     return {key: {name: settings.get(key, UNDEFINED) for name, settings in rows.items()} for key in differing}
 
 
-def _number_code(run: FinishedRun, namesakes: Sequence[FinishedRun], kind: str) -> int:
-    """Return which of the different networks or losses of one name a run has, from 1; 0 if they are all the same."""
+def _find_code_version(run: FinishedRun, same_name_runs: Sequence[FinishedRun], kind: str) -> int:
+    """Return the 1-based version of a run's code among runs whose network or loss (``kind``) has the same name.
+
+    Returns 0 if all of them have the same code.
+    """
     distinct: list[FinishedRun] = []
-    for other in namesakes:
+    for other in same_name_runs:
         if not any(other.has_code_of(earlier, [kind]) for earlier in distinct):
             distinct.append(other)
     numbers = (number for number, other in enumerate(distinct, 1) if run.has_code_of(other, [kind]))
@@ -56,26 +61,35 @@ def tabulate_settings(differing: Mapping[str, Mapping[str, str]]) -> Table:
 
 def summarise_settings(differing: Mapping[str, Mapping[str, str]]) -> str:
     """Return the names of the first few of these settings, for the console."""
-    if len(differing) > _MOST_ON_CONSOLE:
-        return f"in {', '.join(list(differing)[:_MOST_ON_CONSOLE])} and {len(differing) - _MOST_ON_CONSOLE} more"
+    if len(differing) > _MAX_KEYS_ON_CONSOLE:
+        return (
+            f"in {', '.join(list(differing)[:_MAX_KEYS_ON_CONSOLE])} and {len(differing) - _MAX_KEYS_ON_CONSOLE} more"
+        )
     return f"only in {joined(list(differing))}" if differing else "in no setting"
 
 
 def _describe_row(group: Sequence[FinishedRun]) -> dict[str, str]:
     """Return the model, initial weights, steps and seeds of a row, and then its other settings."""
     first = group[0]
-    start = first.record.get("begun_from")
-    steps = [each.steps for run in group for each in run.trainings if each.steps is not None]
-    leading = {
+    initial_weights = first.record.get("begun_from")
+    steps = [training.steps for run in group for training in run.trainings if training.steps is not None]
+    main_settings = {
         "model": first.model_name,
-        "initial weights": f"{start['file']} ({start['sha256'][:8]})" if start else "random",
+        "initial weights": f"{initial_weights['file']} ({initial_weights['sha256'][:8]})"
+        if initial_weights
+        else "random",
         "steps": _format_range(steps),
         "seeds": ", ".join(map(str, sorted(run.seed for run in group))),
     }
-    keys = sorted(first.settings.keys() - {*NOT_OF_THE_RECIPE, *_NOT_LISTED})
-    return leading | {key: format_value(first.settings[key]) for key in keys}
+    keys = sorted(first.settings.keys() - {*NON_RECIPE_KEYS, *_NOT_LISTED})
+    return main_settings | {key: format_value(first.settings[key]) for key in keys}
 
 
 def _format_range(numbers: Iterable[int]) -> str:
+    """Return "MIN to MAX", a single number if all are equal, or the placeholder for an undefined value."""
     distinct = sorted(set(numbers))
-    return " to ".join(f"{number:,}" for number in dict.fromkeys(distinct[:1] + distinct[-1:])) or UNDEFINED
+    if not distinct:
+        return UNDEFINED
+    if len(distinct) == 1:
+        return f"{distinct[0]:,}"
+    return f"{distinct[0]:,} to {distinct[-1]:,}"

@@ -1,4 +1,4 @@
-"""Score the runs of a comparison on other data, such as those of another hospital."""
+"""External validation: evaluate the runs of a comparison on another data set, such as that of another hospital."""
 
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,63 +28,73 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import masks_of, without_masks
 
 FOLDER = "test-data"
+"""The subfolder of a comparison that holds the external evaluations and their tables."""
 
 
 @dataclass(frozen=True)
-class OtherData:
-    """Data on which no run was trained, with the ``key=value`` words that ``evaluate`` needs for them."""
+class ExternalTestData:
+    """An external test set: its path or name, and the ``key=value`` overrides that ``evaluate`` needs for it."""
 
-    place: str
+    location: str
     settings: Sequence[str]
 
     def check(self, info: ModelInfo) -> Index:
-        """Return the cases, or refuse data on which this model cannot be scored."""
-        return check_other_data(info, self.place, self.settings)
+        """Return the index of the test set. Raises an error if this model cannot be evaluated on it."""
+        return check_other_data(info, self.location, self.settings)
 
     def check_before_training(self, info: ModelInfo, training: ResolvedConfig) -> None:
-        """Refuse data on which this model could not be scored once it has been trained with these settings."""
-        with _advising_test_settings():
-            check_other_data(info, self.place, self.settings, training)
+        """Raise an error if a model trained with the config ``training`` could not be evaluated on this test set."""
+        with _suggest_test_setting():
+            check_other_data(info, self.location, self.settings, training)
 
-    def score_all(self, runs: Sequence[FinishedRun], out: Path, say: Callable[[str], None]) -> dict[Path, Path]:
-        """Return the folder of each run's evaluation. One with the same model files, data and settings is kept.
+    def score_all(self, runs: Sequence[FinishedRun], out: Path, log: Callable[[str], None]) -> dict[Path, Path]:
+        """Evaluate every run, and return the evaluation folders by run folder.
+
+        An existing evaluation with the same model files, data and settings is reused.
 
         A cross-validation is scored as the ensemble of its folds.
         """
         evaluations = {run.directory: self._score(run, out) for run in runs}
-        if kept := sum(is_kept for _, is_kept in evaluations.values()):
-            say(f"reusing  {kept} of {counted(len(runs), 'evaluation')} on the test data")
+        if num_reused := sum(is_reused for _, is_reused in evaluations.values()):
+            log(f"reusing  {num_reused} of {counted(len(runs), 'evaluation')} on the test data")
         return {directory: folder for directory, (folder, _) in evaluations.items()}
 
     def _score(self, run: FinishedRun, out: Path) -> tuple[Path, bool]:
         """Return the folder of a run's evaluation, and whether it was there before."""
         directory = run.directory
-        steadiness = ["temporal-consistency"] if _outlines_ventricle(run.info) else []
-        settings = [as_word("metrics", list(dict.fromkeys([*run.record["metrics"], *steadiness]))), *self.settings]
+        consistency_metrics = ["temporal-consistency"] if _segments_left_ventricle(run.info) else []
+        settings = [
+            as_word("metrics", list(dict.fromkeys([*run.record["metrics"], *consistency_metrics]))),
+            *self.settings,
+        ]
         name = name_evaluation(run, settings)
         index = self.check(run.info)
         data = CurrentData(index, without_masks(index.outputs))  # masks are compared by their files
-        named = parse_overrides(settings)["metrics"]
-        metrics = metric_names([named] if isinstance(named, str) else named, run.info.outputs, index.cases)
+        metric_setting = parse_overrides(settings)["metrics"]
+        metrics = metric_names(
+            [metric_setting] if isinstance(metric_setting, str) else metric_setting, run.info.outputs, index.cases
+        )
         inputs = Inputs(data=data, metrics=metrics, outputs=run.info.outputs)
-        folder, is_kept = from_main(create_accelerator(), lambda: choose_folder(out / FOLDER / name, inputs))
-        if not is_kept:
-            with _advising_test_settings():
-                score_model(directory, self.place, None, folder, settings, show_scored)
-        return folder, is_kept
+        folder, is_reused = from_main(
+            create_accelerator(), lambda: choose_evaluation_folder(out / FOLDER / name, inputs)
+        )
+        if not is_reused:
+            with _suggest_test_setting():
+                score_model(directory, self.location, None, folder, settings, show_scored)
+        return folder, is_reused
 
 
 @contextmanager
-def _advising_test_settings() -> Iterator[None]:
-    """Spell the answers to a `NamesakesError` as ``compare`` takes them."""
+def _suggest_test_setting() -> Iterator[None]:
+    """Make the advice of a `NamesakesError` use ``--test-setting``, which is how ``compare`` takes that setting."""
     try:
         yield
     except NamesakesError as error:
         raise NamesakesError(str(error).replace(SAME_IDS, f"--test-setting {SAME_IDS}")) from error
 
 
-def _outlines_ventricle(info: ModelInfo) -> bool:
-    """Whether a model predicts masks of the left ventricle, for which alone temporal consistency is defined."""
+def _segments_left_ventricle(info: ModelInfo) -> bool:
+    """Return whether a model segments the left ventricle. Temporal consistency is defined only for that structure."""
     if (masks := masks_of(info.outputs)) is None:
         return False
     try:
@@ -101,9 +111,15 @@ def name_evaluation(run: FinishedRun, settings: Sequence[str]) -> str:
     return f"{directory.parent.name}-{run.directory.name}-{hash_of([model, settings])[:8]}"
 
 
-def choose_folder(usual: Path, inputs: Inputs) -> tuple[Path, bool]:
-    """Return the first of ``usual``, ``usual-1``, … without scores of other inputs, and whether it is finished."""
-    folders = (usual.with_name(f"{usual.name}-{number}") if number else usual for number in itertools.count())
+def choose_evaluation_folder(default_folder: Path, inputs: Inputs) -> tuple[Path, bool]:
+    """Return the folder for an evaluation of ``inputs``, and whether it already holds the finished evaluation.
+
+    It is the first of ``default_folder``, ``default_folder-1``, … that holds no results for different inputs.
+    """
+    folders = (
+        default_folder.with_name(f"{default_folder.name}-{number}") if number else default_folder
+        for number in itertools.count()
+    )
     folder = next(folder for folder in folders if check_result(folder, inputs))
     is_finished = StoredRun(folder).finished
     if not is_finished:

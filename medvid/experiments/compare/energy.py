@@ -1,7 +1,7 @@
-"""Measured energy: from a counter of the machine itself, or none at all; never from an energy model.
+"""Energy measurement with hardware counters. Without a counter nothing is reported, and nothing is estimated.
 
-NVML counts what an NVIDIA card (Volta or newer) has used. RAPL counts what the processor's packages have used, if the
-kernel permits reading it. Both cover the whole device, whoever uses it, so the idle device is measured first.
+NVML reports the energy used by an NVIDIA GPU (Volta or newer). RAPL reports that of the CPU packages, if the kernel
+permits reading it. Both cover the whole device, including other processes, so the idle power is measured first.
 """
 
 import contextlib
@@ -26,13 +26,13 @@ class Energy:
     """The energy of one call; None for values that were not measured.
 
     Attributes:
-        joules_per_call: of the whole device, idle or not.
-        joules_per_call_minus_idle: above what the device used while idle for as long.
-        source: where the figures come from, or ``n/a on this machine: <reason>``.
+        joules_per_call: the energy of the whole device, including its idle power.
+        joules_per_call_minus_idle: the same without the energy that the idle device uses in that time.
+        source: the counter that was read, or ``n/a on this machine: <reason>``.
         window_s: length of the measurement in seconds.
-        calls: calls in the window.
+        calls: number of calls during the measurement.
         idle_w: mean power while idle, in watts.
-        note: what the figures leave out.
+        note: what the counter does not include.
     """
 
     joules_per_call: float | None
@@ -46,14 +46,17 @@ class Energy:
 
 @dataclass(frozen=True)
 class _Counter:
-    """A counter of joules, which starts again from 0 at ``limit``. That takes minutes, and we measure for seconds."""
+    """An energy counter in joules that wraps around at ``limit``.
+
+    A wrap takes minutes and a measurement seconds, so there is at most one wrap between two readings.
+    """
 
     read: Callable[[], float]
     limit: float = 0.0
 
-    def count_since(self, before: float) -> float:
-        used = self.read() - before
-        return used + self.limit if used < 0 else used
+    def count_since(self, start_reading: float) -> float:
+        joules = self.read() - start_reading
+        return joules + self.limit if joules < 0 else joules
 
 
 @dataclass(frozen=True)
@@ -65,23 +68,23 @@ class _Meter:
     note: str = ""
 
     def measure(self, work: Callable[[], object], seconds: float) -> tuple[float, float, int]:
-        """Repeat some work for at least so long; return the joules, the seconds and the number of calls."""
-        began = time.perf_counter()
+        """Repeat ``work`` for at least ``seconds``; return the joules, the elapsed seconds and the number of calls."""
+        start_time = time.perf_counter()
         readings = [counter.read() for counter in self.counters]
-        calls = 0
-        while calls == 0 or time.perf_counter() - began < seconds:
+        num_calls = 0
+        while num_calls == 0 or time.perf_counter() - start_time < seconds:
             work()
-            calls += 1
-        elapsed = time.perf_counter() - began
-        return sum(map(_Counter.count_since, self.counters, readings, strict=True)), elapsed, calls
+            num_calls += 1
+        elapsed = time.perf_counter() - start_time
+        return sum(map(_Counter.count_since, self.counters, readings, strict=True)), elapsed, num_calls
 
 
 def measure_energy(call: Callable[[], object], device: torch.device, seconds: float, idle_seconds: float) -> Energy:
-    """Measure the energy of a call. It is repeated for a while, because counters are updated only now and then.
+    """Measure the energy of a call. It is repeated, because the counters are updated only at intervals.
 
     Args:
-        call: returns when the device has finished.
-        device: an NVIDIA card is read through NVML, and a CPU through RAPL.
+        call: the workload. It must block until the device has finished.
+        device: an NVIDIA GPU is read through NVML, and a CPU through RAPL.
         seconds: minimum time for which to repeat the call.
         idle_seconds: how long to measure the idle device beforehand.
     """
@@ -99,7 +102,7 @@ def measure_energy(call: Callable[[], object], device: torch.device, seconds: fl
 
 
 def _open_meter(device: torch.device) -> _Meter:
-    """Return the meter of a device, or raise a `DataError` that says why it has none."""
+    """Return the meter of a device, or raise a `DataError` with the reason why it has none."""
     if device.type == "cuda":
         return _open_nvml(device)
     if device.type == "cpu":
@@ -108,7 +111,7 @@ def _open_meter(device: torch.device) -> _Meter:
 
 
 def _open_rapl() -> _Meter:
-    """Count whole packages: not their parts (``intel-rapl:0:0``), nor ``psys``, which includes them."""
+    """Open the counters of whole CPU packages, without subzones (``intel-rapl:0:0``) and the enclosing ``psys``."""
     zones = [zone for zone in sorted(POWERCAP.glob("intel-rapl:*")) if zone.name.count(":") == 1]
     packages = {zone: name for zone in zones if (name := _read_rapl(zone / "name")).startswith("package")}
     if not packages:
@@ -143,17 +146,17 @@ def _open_nvml(device: torch.device) -> _Meter:
     except ImportError as error:
         raise DataError("the package that reads NVML's counter is not installed (pip install nvidia-ml-py)") from error
 
-    def ask(question: Callable[..., Any], *arguments: object) -> Any:
+    def call_nvml(function: Callable[..., Any], *arguments: object) -> Any:
         try:
-            return question(*arguments)
+            return function(*arguments)
         except nvml.NVMLError as error:
             raise DataError(f"NVML says: {error}") from error
 
-    ask(nvml.nvmlInit)
-    uuid = f"GPU-{torch.cuda.get_device_properties(device).uuid}"  # NVML may number the cards differently
-    card = ask(nvml.nvmlDeviceGetHandleByUUID, uuid)
-    with contextlib.suppress(nvml.NVMLError):  # a card that cannot be divided has no such mode
-        if nvml.nvmlDeviceGetMigMode(card)[0]:
+    call_nvml(nvml.nvmlInit)
+    uuid = f"GPU-{torch.cuda.get_device_properties(device).uuid}"  # NVML may number the GPUs differently
+    gpu = call_nvml(nvml.nvmlDeviceGetHandleByUUID, uuid)
+    with contextlib.suppress(nvml.NVMLError):  # raised by a GPU that does not support MIG
+        if nvml.nvmlDeviceGetMigMode(gpu)[0]:
             raise DataError("the card is divided (MIG), and its parts have no energy counter of their own")
-    counter = _Counter(lambda: ask(nvml.nvmlDeviceGetTotalEnergyConsumption, card) / 1e3)
+    counter = _Counter(lambda: call_nvml(nvml.nvmlDeviceGetTotalEnergyConsumption, gpu) / 1e3)
     return _Meter([counter], "NVML energy counter of the whole card")

@@ -1,4 +1,4 @@
-"""A comparison from the user's request to its tables: train the rows that are missing, and compare their runs."""
+"""The ``compare`` command: train the rows that have no finished run yet, compare all runs, and write the tables."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -9,16 +9,16 @@ import torch
 from medvid.experiments.compare.compare import Comparison, compare
 from medvid.experiments.compare.cost import CostSettings, measure_cost
 from medvid.experiments.compare.cross_validating import check_same_design, cross_validate_rows
-from medvid.experiments.compare.elsewhere import FOLDER, OtherData, read_evaluations
+from medvid.experiments.compare.elsewhere import FOLDER, ExternalTestData, read_evaluations
 from medvid.experiments.compare.figures import write_figures
 from medvid.experiments.compare.grouping import check_metrics_unchanged, read_groups
-from medvid.experiments.compare.page import say_result, write_comparison
+from medvid.experiments.compare.page import log_comparison, write_comparison
 from medvid.experiments.compare.rescoring import Rescoring
 from medvid.experiments.compare.rows import find_table, list_contenders, parse_row, plan_contenders, tabulate_models
 from medvid.experiments.compare.untrained import compare_untrained
 from medvid.experiments.cv.options import CvOptions
 from medvid.experiments.cv.tracking import track_result
-from medvid.experiments.showing import say_once
+from medvid.experiments.showing import merge_row_notes
 from medvid.experiments.train_many import check_folders, check_resamples, compose_first, runs_of, train_rows
 from medvid.runs.experiment import group_runs
 from medvid.settings.evaluation import SCORING_KEYS
@@ -39,9 +39,17 @@ class CompareOptions:
 
     Attributes:
         runs: finished runs or cross-validations, by the name of their row; see `read_groups`.
-        models: the rows to train.
+        models: the models to train, one row each.
+        table: the name of a table of rows, such as an ablation, that the model's plugin defines.
+        rows: further rows, each as ``NAME: key=value key=value``.
+        folds: the number of cross-validation folds; None for a single split.
+        seeds: the number of seeds per row.
+        test_data: an external test set on which all runs are evaluated as well.
+        test_settings: ``key=value`` overrides for that evaluation.
+        measures_cost: whether the inference cost is measured.
         cost_settings: how long the cost is measured.
-        load_average: the load of the machine before our first process started; None if unknown.
+        resamples: number of resamples for bootstrap and permutations.
+        load_average: the load of the machine before medvid started; None if unknown.
     """
 
     runs: Mapping[str, Sequence[Path]] = field(default_factory=dict)
@@ -59,15 +67,17 @@ class CompareOptions:
 
 
 def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Path) -> Path:
-    """Compare finished runs, or first train models as ``request`` says; write the tables, and return their folder."""
-    _check(request, options)
+    """Compare finished runs, or first train the models of ``options``; write the tables, and return their folder."""
+    _check_options(request, options)
     models = [row.model for row in options.models]
     table = tabulate_models(options.models, out) if options.table is None else find_table(options.models, options.table)
     table = replace(table, rows=(*table.rows, *map(parse_row, options.rows)))
-    other = OtherData(options.test_data, options.test_settings) if options.test_data else None
+    external_data = ExternalTestData(options.test_data, options.test_settings) if options.test_data else None
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
-    if table.costs_only and (other or options.folds or not options.measures_cost or accelerator.num_processes > 1):
+    if table.costs_only and (
+        external_data or options.folds or not options.measures_cost or accelerator.num_processes > 1
+    ):
         raise ConfigError(
             "This table only measures costs. Run it in one process, without --folds, --test-data or --no-cost."
         )
@@ -84,45 +94,51 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
             check_same_design(folder, options.folds)
             rows = plan_contenders(table, models, request, folder, options.folds or 0)
             trackers = compose_first(rows, request.data).config.train.trackers
-            check_model = other.check_before_training if other else lambda info, composed: None
+            check_model = external_data.check_before_training if external_data else lambda info, composed: None
             if options.folds:
-                of_cv = CvOptions(folds=options.folds, resamples=options.resamples)
-                runs = cross_validate_rows(rows, request.data, options.seeds, of_cv, folder, progress, check_model)
+                cv_options = CvOptions(folds=options.folds, resamples=options.resamples)
+                runs = cross_validate_rows(rows, request.data, options.seeds, cv_options, folder, progress, check_model)
             else:
                 runs = train_rows(rows, request.data, options.seeds, folder, progress.say, check_model)
         accelerator.wait_for_everyone()  # the main process writes the records
         rescoring = Rescoring(() if options.models else request.settings, folder, progress.say)
         groups = read_groups(runs, rescoring.apply)
-        finished = [run for group in groups.values() for run in group]
+        finished_runs = [run for group in groups.values() for run in group]
         if not options.models:  # otherwise they have just been checked
-            check_metrics_unchanged(finished)
-        evaluations = other.score_all(finished, folder, progress.say) if other else {}
+            check_metrics_unchanged(finished_runs)
+        evaluations = external_data.score_all(finished_runs, folder, progress.say) if external_data else {}
         if accelerator.is_main_process:
-            found = compare(groups, options.resamples, progress.say)
+            comparison = compare(groups, options.resamples, progress.say)
             if options.measures_cost:
-                found = _add_costs(found, accelerator.device, options, progress)
-            _report(found, folder, accelerator.device, progress)
-            if other:
-                elsewhere = compare(read_evaluations(groups, evaluations), options.resamples, progress.say, groups)
-                _report(elsewhere, folder / FOLDER, accelerator.device, progress, other)
-            for entry in found.rows:
+                comparison = _add_costs(comparison, accelerator.device, options, progress)
+            _write_report(comparison, folder, accelerator.device, progress)
+            if external_data:
+                external_comparison = compare(
+                    read_evaluations(groups, evaluations), options.resamples, progress.say, groups
+                )
+                _write_report(external_comparison, folder / FOLDER, accelerator.device, progress, external_data)
+            for entry in comparison.rows:
                 track_result(trackers, runs_of(folder, entry.name), entry, entry.runs)
     return folder
 
 
-def _report(
-    found: Comparison, out: Path, device: torch.device, progress: Progress, other: OtherData | None = None
+def _write_report(
+    comparison: Comparison,
+    out: Path,
+    device: torch.device,
+    progress: Progress,
+    external_data: ExternalTestData | None = None,
 ) -> None:
     """Write the figures and the tables of a comparison, and show its result."""
-    write_comparison(found, out, write_figures(found, out, device, progress.say, other))
-    say_result(progress, found, out)
+    write_comparison(comparison, out, write_figures(comparison, out, device, progress.say, external_data))
+    log_comparison(progress, comparison, out)
 
 
-def _add_costs(found: Comparison, device: torch.device, options: CompareOptions, progress: Progress) -> Comparison:
+def _add_costs(comparison: Comparison, device: torch.device, options: CompareOptions, progress: Progress) -> Comparison:
     """Measure the cost of the first run of each row. A row whose code or data are absent gets a note instead."""
     entries = []
     problems = {}
-    for entry in found.rows:
+    for entry in comparison.rows:
         progress.say(f"measuring {entry.name} on {device}")
         try:
             cost = measure_cost(entry.trained.directory, device, options.cost_settings, options.load_average)
@@ -131,10 +147,15 @@ def _add_costs(found: Comparison, device: torch.device, options: CompareOptions,
             problems[entry.name] = [f"operations and speed were not measured. {error}"]
             progress.note(f"{entry.name}: {problems[entry.name][0]}")
         entries.append(replace(entry, cost=cost))
-    return replace(found, rows=entries, notes=[*found.notes, *make_remarks("note", say_once(problems, "These rows"))])
+    return replace(
+        comparison,
+        rows=entries,
+        notes=[*comparison.notes, *make_remarks("note", merge_row_notes(problems, "These rows"))],
+    )
 
 
-def _check(request: TrainingRequest, options: CompareOptions) -> None:
+def _check_options(request: TrainingRequest, options: CompareOptions) -> None:
+    """Raise a `ConfigError` for options that are invalid or cannot be combined."""
     if not options.models and (options.table or options.rows or request.weights):
         raise ConfigError("--table, --row and --weights need --models, which names the model of the rows.")
     if options.test_settings and not options.test_data:

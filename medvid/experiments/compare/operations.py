@@ -1,9 +1,9 @@
-"""What a network computes: multiply-accumulate operations and, for layers that receive spikes, only additions.
+"""Operation counts of a network: multiply-accumulates (MACs) and, in spiking layers, accumulates (ACs).
 
-A layer receives spikes if every value of its input is 0 or 1: its products are then sums of weights, with one addition
-for each spike and each output it reaches (a synaptic operation). This is determined from real input, layer by layer, so
-it works for any network: an average of spikes, a normalisation or a residual sum before a layer turns it back into one
-with multiplications.
+A layer receives spikes if every value of its input is 0 or 1. Its products are then sums of weights, with one addition
+for each spike and each output that it reaches (a synaptic operation). This is detected from real input, layer by layer,
+so it works for any network. After an average of spikes, a normalisation or a residual sum, the input is no longer
+binary, and the next layer needs multiplications again.
 """
 
 from collections.abc import Callable, Mapping
@@ -35,7 +35,7 @@ ENERGY_CAVEAT = (
     "spikes save nothing."
 )
 
-_WEIGHTED = nn.Linear | nn.modules.conv._ConvNd
+_WEIGHTED_LAYERS = nn.Linear | nn.modules.conv._ConvNd
 
 
 @dataclass(frozen=True)
@@ -43,13 +43,13 @@ class Operations:
     """The operations of some work, such as a forward pass.
 
     Attributes:
-        macs: multiplications with addition, of all layers that do not receive spikes, attention and selective scans.
-        acs: additions caused by spikes.
-        spike_rates: layer that receives spikes → share of its inputs that are 1; empty for networks without neurons
-            that fire. A layer that receives only zeros is listed with 0, but counted in ``macs``: a network that never
-            fires must not look efficient.
-        executed: floating-point operations that ordinary hardware carries out, two for a multiplication with addition:
-            there, products with spikes cost the same as all others.
+        macs: multiply-accumulates of attention, selective scans, and all layers that do not receive spikes.
+        acs: accumulates (additions) caused by spikes.
+        spike_rates: for each layer that receives spikes, the fraction of its inputs that are 1; empty for networks
+            without spiking neurons. A layer that receives only zeros is listed with 0, but counted in ``macs``: a
+            network that never fires must not look efficient.
+        executed: floating-point operations on ordinary hardware, two per multiply-accumulate. There, products with
+            spikes cost the same as all others.
     """
 
     macs: int
@@ -70,27 +70,31 @@ def count_operations(model: nn.Module, work: Callable[[], object]) -> Operations
     operations for each element of u and state). Not counted: element-wise operations such as activations,
     normalisations, pooling and membrane updates.
     """
-    tally = _Tally()
+    operation_counter = _OperationCounter()
     with ExitStack() as stack:
         _prepare_for_counting(model, stack)
         for module in model.modules():
-            if isinstance(module, _WEIGHTED | nn.RNNBase) or hasattr(module, "count_scan_flops"):
-                stack.enter_context(module.register_forward_pre_hook(tally.begin_call))
-                stack.enter_context(module.register_forward_hook(tally.end_call, with_kwargs=True))
-        with tally.counter:
+            if isinstance(module, _WEIGHTED_LAYERS | nn.RNNBase) or hasattr(module, "count_scan_flops"):
+                stack.enter_context(module.register_forward_pre_hook(operation_counter.begin_call))
+                stack.enter_context(module.register_forward_hook(operation_counter.end_call, with_kwargs=True))
+        with operation_counter.counter:
             work()
-    layers = {name: tally.layers[module] for name, module in model.named_modules() if module in tally.layers}
-    rates = {name: layer.rate for name, layer in layers.items() if layer.spikes}
+    layers = {
+        name: operation_counter.layers[module]
+        for name, module in model.named_modules()
+        if module in operation_counter.layers
+    }
+    rates = {name: layer.spike_rate for name, layer in layers.items() if layer.spikes}
     spiking = [layers[name] for name, rate in rates.items() if rate]
     if not spiking and not any(hasattr(module, "v_threshold") for module in model.modules()):
         rates = {}  # an ordinary network in which a layer receives nothing: no neuron could fire
-    executed = tally.counter.get_total_flops() + tally.missed
+    executed = operation_counter.counter.get_total_flops() + operation_counter.missed_flops
     macs = (executed - sum(layer.flops for layer in spiking)) // 2
     return Operations(macs, sum(layer.count_additions() for layer in spiking), rates, executed)
 
 
 def _prepare_for_counting(model: nn.Module, stack: ExitStack) -> None:
-    """Put a model into evaluation mode, and keep PyTorch from what its counter cannot see, until the stack closes."""
+    """Until the stack closes, put a model into evaluation mode, and disable the kernels that the counter misses."""
     stack.enter_context(set_to_evaluation(model))
     for parameter in model.parameters():
         stack.callback(parameter.requires_grad_, parameter.requires_grad)
@@ -102,8 +106,8 @@ def _prepare_for_counting(model: nn.Module, stack: ExitStack) -> None:
 
 
 @dataclass
-class _Layer:
-    """A layer with weights, its operations, and its inputs for as long as all of them are spikes."""
+class _LayerStatistics:
+    """The operations of one linear or convolutional layer, and its inputs as long as all of them are binary."""
 
     module: nn.Module
     flops: int = 0
@@ -116,27 +120,30 @@ class _Layer:
         self.spikes = [] if self.is_analog else [*self.spikes, x.bool()]
 
     @property
-    def rate(self) -> float:
-        """The share of its inputs that are 1."""
+    def spike_rate(self) -> float:
+        """The fraction of the layer's inputs that are 1."""
         return sum(int(x.sum()) for x in self.spikes) / sum(x.numel() for x in self.spikes)
 
     def count_additions(self) -> int:
         """Return the additions of weights: the summed output of the layer if every weight were 1."""
         dtype = self.module.get_parameter("weight").dtype
-        ones = {name: torch.full_like(x, float(name == "weight")) for name, x in self.module.named_parameters()}
+        ones = {
+            name: torch.full_like(parameter, 1.0 if name == "weight" else 0.0)  # the bias is 0
+            for name, parameter in self.module.named_parameters()
+        }
         with torch.no_grad():
             counts = (functional_call(self.module, ones, (x.to(dtype),)) for x in self.spikes)
             return sum(int(count.cpu().sum(dtype=torch.float64)) for count in counts)
 
 
-class _Tally:
-    """PyTorch's counter, and hooks that note the inputs of layers and the operations that the counter misses."""
+class _OperationCounter:
+    """PyTorch's FLOP counter, plus forward hooks that record layer inputs and the operations that it misses."""
 
     def __init__(self) -> None:
         self.counter = FlopCounterMode(display=False)
-        self.layers: dict[nn.Module, _Layer] = {}
-        self.missed = 0
-        self._before: dict[nn.Module, int] = {}
+        self.layers: dict[nn.Module, _LayerStatistics] = {}
+        self.missed_flops = 0
+        self._flops_before_call: dict[nn.Module, int] = {}
 
     def _read_counter(self, module: nn.Module) -> int:
         """Return the operations so far; for a Mamba mixer, only those of scans."""
@@ -146,16 +153,20 @@ class _Tally:
         return sum(flops for operator, flops in counts.items() if str(operator).endswith("_scan"))
 
     def begin_call(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
-        self._before[module] = self._read_counter(module)
+        self._flops_before_call[module] = self._read_counter(module)
 
     def end_call(self, module: nn.Module, inputs: tuple[Any, ...], options: Mapping[str, Any], output: Any) -> None:
-        given = inputs[0] if inputs else next(iter(options.values()))
-        x = given.data if isinstance(given, PackedSequence) else given
-        flops = self._read_counter(module) - self._before[module]
-        if isinstance(module, _WEIGHTED):
-            self.layers.setdefault(module, _Layer(module)).add_call(x, flops)
+        first_input = inputs[0] if inputs else next(iter(options.values()))
+        x = first_input.data if isinstance(first_input, PackedSequence) else first_input
+        flops = self._read_counter(module) - self._flops_before_call[module]
+        if isinstance(module, _WEIGHTED_LAYERS):
+            self.layers.setdefault(module, _LayerStatistics(module)).add_call(x, flops)
         elif isinstance(module, nn.RNNBase):  # what the counter sees of it depends on the device
-            weights = sum(each.numel() for name, each in module.named_parameters() if name.startswith("weight"))
-            self.missed += 2 * x.numel() // module.input_size * weights - flops  # each step uses each weight once
+            num_weights = sum(
+                parameter.numel() for name, parameter in module.named_parameters() if name.startswith("weight")
+            )
+            self.missed_flops += (
+                2 * x.numel() // module.input_size * num_weights - flops
+            )  # each step uses each weight once
         elif flops == 0:  # some backends of the scan are plain tensor operations
-            self.missed += cast(Any, module).count_scan_flops(x)
+            self.missed_flops += cast(Any, module).count_scan_flops(x)

@@ -1,4 +1,4 @@
-"""The files of a comparison, with its page, and its last lines on the console."""
+"""Write a comparison as JSON, CSV, Markdown, LaTeX and HTML, and log its summary to the console."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -7,8 +7,8 @@ from pathlib import Path
 from medvid.experiments.compare.compare import Comparison
 from medvid.experiments.compare.differing import summarise_settings
 from medvid.experiments.compare.figures import PaperFigure
-from medvid.experiments.compare.tables import as_data, list_csv_lines, list_tables, tabulate_headline
-from medvid.experiments.showing import plot_intervals, say_cautions, say_once, say_table
+from medvid.experiments.compare.tables import list_csv_lines, list_tables, serialise_comparison, tabulate_headline
+from medvid.experiments.showing import log_warnings, merge_row_notes, plot_intervals, say_table
 from medvid.formatting import counted, metric_name
 from medvid.prediction.colours import palette, to_hex
 from medvid.reports.render.latex import as_latex
@@ -22,58 +22,60 @@ from medvid_core.io.json import write_json
 from medvid_core.io.tables import write_rows
 
 
-def write_comparison(found: Comparison, out: Path, figures: Sequence[PaperFigure] = ()) -> None:
+def write_comparison(comparison: Comparison, out: Path, figures: Sequence[PaperFigure] = ()) -> None:
     """Write ``comparison.json``, ``.csv``, ``.md``, ``.tex`` and ``.html`` to a folder, replacing older ones."""
-    title = f"{counted(len(found.rows), 'model')} on {found.first_run.data_name}"
-    notes = list(map(str, found.notes))
-    tables = list_tables(found)
-    colours = [to_hex(colour) for colour in palette(len(found.rows) + 1)[1:]]  # the first is the background's
+    title = f"{counted(len(comparison.rows), 'model')} on {comparison.first_run.data_name}"
+    notes = list(map(str, comparison.notes))
+    tables = list_tables(comparison)
+    colours = [to_hex(colour) for colour in palette(len(comparison.rows) + 1)[1:]]  # the first is the background's
     page = render(
         "medvid/experiments/templates/comparison.html",
-        found=found,
+        found=comparison,
         title=title,
-        cases=describe_cases(found),
-        variants=say_once({entry.name: filter(None, [entry.trained.variant]) for entry in found.rows}, "All rows"),
-        has_seeds=any(len(entry.runs) > 1 for entry in found.rows),
+        cases=describe_cases(comparison),
+        variants=merge_row_notes(
+            {entry.name: filter(None, [entry.trained.variant]) for entry in comparison.rows}, "All rows"
+        ),
+        has_seeds=any(len(entry.runs) > 1 for entry in comparison.rows),
         notes=notes,
         tables=tables,
         figures=figures,
-        intervals=plot_intervals(found, found.rows, colours),
-        against_time=_plot_against_time(found, colours),
+        intervals=plot_intervals(comparison, comparison.rows, colours),
+        against_time=_plot_against_time(comparison, colours),
     )
     out.mkdir(parents=True, exist_ok=True)
-    write_json(out / "comparison.json", as_data(found))
-    write_rows(out / "comparison.csv", list_csv_lines(found))
+    write_json(out / "comparison.json", serialise_comparison(comparison))
+    write_rows(out / "comparison.csv", list_csv_lines(comparison))
     write_text(out / "comparison.md", as_markdown(title, notes, tables))
-    write_text(out / "comparison.tex", as_latex([_add_cautions(tables[0], found)]))
+    write_text(out / "comparison.tex", as_latex([_add_warnings(tables[0], comparison)]))
     write_text(out / "comparison-details.tex", as_latex(tables[1:]))
     write_text(out / "comparison.html", page)
 
 
-def _add_cautions(table: Table, found: Comparison) -> Table:
-    """Return a table with the cautions that stand at the top of the page, since a paper gets only the table."""
-    cautions = [str(note) for note in found.notes if note.needs_action]
-    if found.first_run.data.get("synthetic"):
-        cautions.insert(0, "The data are synthetic.")
-    return replace(table, after=" ".join([*cautions, table.after]).strip())
+def _add_warnings(table: Table, comparison: Comparison) -> Table:
+    """Return the table with the page's warnings in its footnote, since only the table is copied into a paper."""
+    warnings = [str(note) for note in comparison.notes if note.needs_action]
+    if comparison.first_run.data.get("synthetic"):
+        warnings.insert(0, "The data are synthetic.")
+    return replace(table, after=" ".join([*warnings, table.after]).strip())
 
 
-def say_result(progress: Progress, found: Comparison, out: Path) -> None:
-    """Show every row's first metric, where the comparison may deceive, and where its page is."""
-    say_table(progress, tabulate_headline(found))
-    if len(found.rows) > 1:
-        progress.say(f"differ   {summarise_settings(found.differing_settings)}")
-    say_cautions(progress, found.notes)
+def log_comparison(progress: Progress, comparison: Comparison, out: Path) -> None:
+    """Log the headline metric of every row, the settings that differ, the warnings, and the path of the page."""
+    say_table(progress, tabulate_headline(comparison))
+    if len(comparison.rows) > 1:
+        progress.say(f"differ   {summarise_settings(comparison.differing_settings)}")
+    log_warnings(progress, comparison.notes)
     progress.say(f"wrote    {out / 'comparison.html'}")
 
 
-def _plot_against_time(found: Comparison, colours: Sequence[str]) -> str:
-    """Return a picture of the first metric against the time per frame; empty if no time was measured."""
-    name = metric_name(found.headline)
+def _plot_against_time(comparison: Comparison, colours: Sequence[str]) -> str:
+    """Return an SVG plot of the headline metric against the time per frame; empty if no time was measured."""
+    name = metric_name(comparison.headline)
     points = [
-        (entry.name, entry.cost.video.seconds * 1e3, entry[found.headline], colour)
-        for entry, colour in zip(found.rows, colours, strict=True)
-        if entry.cost and entry.cost.video.frames and not entry.defeat and entry[found.headline].is_defined
+        (entry.name, entry.cost.video.seconds * 1e3, entry[comparison.headline], colour)
+        for entry, colour in zip(comparison.rows, colours, strict=True)
+        if entry.cost and entry.cost.video.frames and not entry.defeat and entry[comparison.headline].is_defined
     ]
 
     def draw(axes: Axes) -> None:
@@ -83,6 +85,7 @@ def _plot_against_time(found: Comparison, colours: Sequence[str]) -> str:
             axes.annotate(label, (time_ms, value.value), textcoords="offset points", xytext=(7, 5), color=INK)
         axes.set_xscale("log")
         axes.xaxis.set_major_formatter(lambda x, _: f"{x:g}")
+        # Label only the minor ticks at 2 and 5 times a power of ten.
         axes.xaxis.set_minor_formatter(lambda x, _: f"{x:g}" if f"{x:.0e}"[0] in "25" else "")
         axes.grid(which="minor", axis="x", color=FAINT, linewidth=0.3)
         axes.margins(x=0.25)

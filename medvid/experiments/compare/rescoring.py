@@ -1,4 +1,4 @@
-"""Score finished runs with the metrics that they lack, or with other settings. Their own folders stay as they are."""
+"""Re-evaluate finished runs with additional metrics or other evaluation settings, without changing their folders."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -10,7 +10,7 @@ from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import score_model
 from medvid.evaluation.metric_choice import find_directions, metric_names
 from medvid.evaluation.staleness import CurrentData, Inputs
-from medvid.experiments.compare.elsewhere import choose_folder, name_evaluation
+from medvid.experiments.compare.elsewhere import choose_evaluation_folder, name_evaluation
 from medvid.experiments.cv.joining import JoinedFolds, replace_folds
 from medvid.own.specs import DISTRIBUTION, find_successor, get_brought_names, is_own
 from medvid.reports.show import show_scored
@@ -26,18 +26,25 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import without_masks
 
 FOLDER = "scores"
+"""The subfolder of a comparison that holds these evaluations."""
 
 
 @dataclass(frozen=True)
 class Rescoring:
-    """The ``key=value`` words of scoring for all runs, and the folder of their comparison."""
+    """The re-evaluation of all runs of a comparison.
+
+    Attributes:
+        settings: ``key=value`` overrides of the metrics and the evaluation settings.
+        out: the folder of the comparison.
+        log: receives each line of progress.
+    """
 
     settings: Sequence[str]
     out: Path
-    say: Callable[[str], None]
+    log: Callable[[str], None]
 
     def apply(self, run: FinishedRun) -> FinishedRun:
-        """Return a run or a cross-validation that is scored as asked. It keeps its own metrics, which come first."""
+        """Return a run or cross-validation scored with the overrides. Its original metrics are kept, and come first."""
         if not self.settings:
             return run
         trainings = [self._score(training) for training in run.trainings]
@@ -46,49 +53,64 @@ class Rescoring:
         return replace_folds(run, trainings) if isinstance(run, JoinedFolds) else trainings[0]
 
     def _score(self, run: FinishedRun) -> FinishedRun:
-        asked = parse_overrides(self.settings)
-        named = asked.pop("metrics", ())
-        given = metric_names(named if isinstance(named, list | tuple) else [named], run.info.outputs)
-        changed = {key: value for key, value in asked.items() if format_value(value) != format_value(run.settings[key])}
-        lacking = [name for name in given if not find_directions([name]).keys() <= run.metrics.keys()]
-        if not lacking and not changed:
+        """Evaluate one training run again, unless it has the requested scores or an earlier evaluation has them."""
+        overrides = parse_overrides(self.settings)
+        metric_setting = overrides.pop("metrics", ())
+        requested_metrics = metric_names(
+            metric_setting if isinstance(metric_setting, list | tuple) else [metric_setting], run.info.outputs
+        )
+        changed_settings = {
+            key: value for key, value in overrides.items() if format_value(value) != format_value(run.settings[key])
+        }
+        missing_metrics = [
+            name for name in requested_metrics if not find_directions([name]).keys() <= run.metrics.keys()
+        ]
+        if not missing_metrics and not changed_settings:
             return run
-        at_hand = [name for name in run.metrics if not is_own(name) or name in get_brought_names("metric")]
-        metrics = [*at_hand, *lacking] or ["auto"]
-        words = [as_word(key, value) for key, value in {"metrics": metrics, **changed}.items()]
-        part = str(run.record.get("split"))
-        composed = _compose_run(run)
-        index = index_data(composed)
-        _require_same_annotations(run, index, composed.outputs(index.outputs))
-        tested = set(run.splits[part])
-        index = replace(index, cases=tuple(case for case in index.cases if case.case_id in tested))
+        available_metrics = [name for name in run.metrics if not is_own(name) or name in get_brought_names("metric")]
+        metrics = [*available_metrics, *missing_metrics] or ["auto"]
+        arguments = [as_word(key, value) for key, value in {"metrics": metrics, **changed_settings}.items()]
+        split = str(run.record.get("split"))
+        resolved = _load_run_config(run)
+        index = index_data(resolved)
+        _require_same_annotations(run, index, resolved.outputs(index.outputs))
+        test_ids = set(run.splits[split])
+        index = replace(index, cases=tuple(case for case in index.cases if case.case_id in test_ids))
         data = CurrentData(index, without_masks(index.outputs))  # masks are compared by their files
         inputs = Inputs(data=data, metrics=metric_names(metrics, run.info.outputs), outputs=run.info.outputs)
-        usual = self.out / FOLDER / name_evaluation(run, words)
-        folder, is_kept = from_main(create_accelerator(), lambda: choose_folder(usual, inputs))
-        if is_kept:
-            self.say(f"kept     the scores of {run.directory}: {folder}")
+        default_folder = self.out / FOLDER / name_evaluation(run, arguments)
+        folder, is_reused = from_main(create_accelerator(), lambda: choose_evaluation_folder(default_folder, inputs))
+        if is_reused:
+            self.log(f"kept     the scores of {run.directory}: {folder}")
         else:
-            self.say(f"scoring  {run.directory} again, for {', '.join([*lacking, *changed])}")
-            score_model(run.directory, None, part, folder, words, show_scored)
+            self.log(f"scoring  {run.directory} again, for {', '.join([*missing_metrics, *changed_settings])}")
+            score_model(run.directory, None, split, folder, arguments, show_scored)
             create_accelerator().wait_for_everyone()  # the main process writes the tables
         return run.with_scores(folder)
 
 
 def _require_same_annotations(run: FinishedRun, index: Index, outputs: Sequence[OutputSpec]) -> None:
-    """Raise a `DataError` if a run's test cases were edited: the runs that lack no metric keep the earlier scores."""
-    recorded = run.data.get("test_annotations")
-    tested = set(run.splits.get("test", ()))
-    is_complete = tested <= {case.case_id for case in index.cases}
-    if recorded and is_complete and recorded != fingerprint_test_annotations(index, outputs, tested):
+    """Raise a `DataError` if the test annotations have changed, since other runs keep their scores on the old ones."""
+    stored_fingerprint = run.data.get("test_annotations")
+    test_ids = set(run.splits.get("test", ()))
+    is_complete = test_ids <= {case.case_id for case in index.cases}
+    if (
+        stored_fingerprint
+        and is_complete
+        and stored_fingerprint != fingerprint_test_annotations(index, outputs, test_ids)
+    ):
         raise DataError(
             f"The annotations of the test cases of {run.directory} have changed, so its new scores cannot be compared "
             "with stored ones. Restore them, or score each run on its own with medvid-run evaluate."
         )
 
 
-def _compose_run(run: FinishedRun) -> ResolvedConfig:
-    """Return the settings of a run. ConfigError: its network is a program's, which a finished run does not bring."""
+def _load_run_config(run: FinishedRun) -> ResolvedConfig:
+    """Return the resolved config of a run.
+
+    Raises:
+        ConfigError: its network was defined in a user's script, whose code is not stored with the run.
+    """
     if run.info.name.startswith(DISTRIBUTION) and not find_successor(run.info.name):
         raise ConfigError(
             f"{run.directory} must be scored again, but its network is code of your own. Repeat the cross_validate or "

@@ -1,4 +1,8 @@
-"""Turn models, a plugin's table and the user's own rows into the rows of a comparison, and plan them."""
+"""Build the rows of a comparison from model names, a plugin's table and ``--row`` options, and plan their training.
+
+A plan (`Plan`) holds the settings that medvid chooses from the data and the time budget, such as the clip size. For
+a fair ablation, the rows of one model share a plan, so that they differ only in the settings that the row names.
+"""
 
 import re
 from collections.abc import Sequence, Set
@@ -19,42 +23,45 @@ from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec, Row, Settings, Table
 
-_OF_A_MODEL = ("model.", "loss.", "preprocess.", "train.method")
-"""Settings, or their beginnings, that hold only for the rows of the models that the user has named."""
+_MODEL_SPECIFIC_KEYS = ("model.", "loss.", "preprocess.", "train.method")
+"""Keys, or key prefixes, that apply only to the rows of the models that the user has named."""
 
-_OF_ALL_ROWS = (
+_SHARED_KEYS = (
     *("dataset.", "split.", "preset", "seed", "train.minutes", "outputs"),
     *("evaluate.at", "evaluate.model_labelled", "train.partial_classes"),
 )
-"""Settings in which rows must not differ."""
+"""Keys, or key prefixes, in which rows must not differ."""
 
-_INHERITED = (
+_INHERITED_KEYS = (
     *("clip.size", "clip.frames", "clip.stride", "clip.rate", "clip.patch"),
     *("model.temporal_stage", "train.short_run"),
 )
-"""What the rows of one model and method take from the plan of the first of them. A stage stands in for long clips."""
+"""Keys that all rows of one model and method take from the plan of the first of them.
 
-_ON_TOP_OF_A_PLAN = ("optimizer.", "schedule.name", "loss.", "augment.", "train.accumulate")
-"""A row's own settings that leave it the plan of the others. Any other may change what a step costs, or the network."""
+The temporal stage is among them because the planner uses it as a substitute for long clips.
+"""
 
-_WEIGHTS = "weights"
-"""Among a row's settings, this names its own initial weights, as ``--weights`` does for all rows."""
+_PLAN_INDEPENDENT_KEYS = ("optimizer.", "schedule.name", "loss.", "augment.", "train.accumulate")
+"""Keys that a row may set and still share a plan. Any other key may change the network or the cost of a step."""
+
+_WEIGHTS_KEY = "weights"
+"""The key with which a row sets its initial weights, as ``--weights`` does for all rows."""
 
 
 def tabulate_models(models: Sequence[Row], out: Path) -> Table:
-    """Return the table whose rows are just the models."""
+    """Return a table with one row for each model."""
     return Table(summary="", rows=tuple(replace(row, name=row.name or _name_row(row, models, out)) for row in models))
 
 
 def find_table(models: Sequence[Row], name: str) -> Table:
-    """Return the table of this name, which belongs to the only model."""
+    """Return the plugin's table of this name. Exactly one model, which defines the table, must be given."""
     if len(models) != 1 or models[0].name:
         raise ConfigError(f"A table belongs to one model. Name it: --models MODEL --table {quoted(name)}.")
     model = models[0].model
     tables = registry().get(ModelSpec, model).tables
     if name not in tables:
-        offered = "; ".join(f"{key} ({table.summary})" for key, table in tables.items())
-        advice = f"It has: {offered}." if tables else "Give your own rows with --row."
+        available = "; ".join(f"{key} ({table.summary})" for key, table in tables.items())
+        advice = f"It has: {available}." if tables else "Give your own rows with --row."
         raise ConfigError(f"{model} has no table {name!r}.{did_you_mean(name, tables)} {advice}")
     return tables[name]
 
@@ -65,47 +72,56 @@ def _name_row(row: Row, rows: Sequence[Row], out: Path) -> str:
     if not is_own(model) or runs_of(out, model).is_dir():  # up to 0.8.0, the name of a row held the checksum
         return model
     name = shorten_name(model)
-    namesakes = list(dict.fromkeys(each.model for each in rows if shorten_name(each.model) == name))
-    return f"{name} {namesakes.index(row.model) + 1}" if len(namesakes) > 1 else name
+    same_name_models = list(dict.fromkeys(other.model for other in rows if shorten_name(other.model) == name))
+    return f"{name} {same_name_models.index(row.model) + 1}" if len(same_name_models) > 1 else name
 
 
 def parse_row(text: str) -> Row:
     """Read ``NAME: key=value key=value``. A value may hold spaces, and ``model=NAME`` chooses another model."""
-    name, colon, words = text.partition(":")
+    name, colon, overrides = text.partition(":")
     if not colon or "=" in name or not re.search(r"\w", name):
         raise ConfigError(f'{text!r} is not a row. Write --row "NAME: key=value key=value", in double quotes.')
-    settings = parse_overrides([word for word in re.split(r"\s+(?=\w[\w.-]*=)", words.strip()) if word])
+    settings = parse_overrides([override for override in re.split(r"\s+(?=\w[\w.-]*=)", overrides.strip()) if override])
     model = str(settings.pop("model.name", ""))
     return Row(name.strip(), settings, model)
 
 
 def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]) -> list[Contender]:
-    """Return the rows with all their settings: the table's, then the user's, then the row's own."""
-    named = [_find_base(model) for model in models]
+    """Return the rows with all their overrides, by increasing priority: the table's, the user's, and the row's."""
+    base_models = [_find_base(model) for model in models]
     if "train.method" in parse_overrides(settings):  # a baseline has no method
-        named = [model for model in named if registry().get(ModelSpec, model).methods] or named
-    shared = [*_spell(table.settings), *settings]
-    general = [word for word in shared if not any(key.startswith(_OF_A_MODEL) for key in parse_overrides([word]))]
-    shared_keys = parse_overrides(shared).keys()
+        base_models = [model for model in base_models if registry().get(ModelSpec, model).methods] or base_models
+    shared_overrides = [*_format_overrides(table.settings), *settings]
+    general_overrides = [
+        override
+        for override in shared_overrides
+        if not any(key.startswith(_MODEL_SPECIFIC_KEYS) for key in parse_overrides([override]))
+    ]
+    shared_keys = parse_overrides(shared_overrides).keys()
     specs = [registry().get(ModelSpec, row.model or models[0]) for row in table.rows]
-    added_keys = {key for spec in specs for key in list_added_keys(spec)}  # they hold for the models that have them
-    found = []
+    # Keys that derived models add. They apply only to the models that define them.
+    added_keys = {key for spec in specs for key in list_added_keys(spec)}
+    contenders = []
     for row, spec in zip(map(_drop_weights, table.rows), specs, strict=True):
-        if fixed := [key for key in row.settings if key.startswith(_OF_ALL_ROWS)]:
-            raise ConfigError(f"The row {row.name!r} sets {fixed[0]}, which all rows share. Give it outside the rows.")
+        if conflicts := [key for key in row.settings if key.startswith(_SHARED_KEYS)]:
+            raise ConfigError(
+                f"The row {row.name!r} sets {conflicts[0]}, which all rows share. Give it outside the rows."
+            )
         model = _name_model(row.model or models[0])
-        if fixed := [key for key in spec.overrides if key.startswith(_OF_ALL_ROWS) and key not in shared_keys]:
-            raise ConfigError(f"The recipe of {model} sets {fixed[0]}, which all rows share. Give it outside the rows.")
-        words = shared if _find_base(model) in named else general
-        _, words = _partition(words, added_keys - list_added_keys(spec))
-        found.append(Contender(row.name, model, [*words, *_spell(row.settings)]))
-    return found
+        if conflicts := [key for key in spec.overrides if key.startswith(_SHARED_KEYS) and key not in shared_keys]:
+            raise ConfigError(
+                f"The recipe of {model} sets {conflicts[0]}, which all rows share. Give it outside the rows."
+            )
+        overrides = shared_overrides if _find_base(model) in base_models else general_overrides
+        _, overrides = _partition_overrides(overrides, added_keys - list_added_keys(spec))
+        contenders.append(Contender(row.name, model, [*overrides, *_format_overrides(row.settings)]))
+    return contenders
 
 
-def _partition(words: Sequence[str], keys: Set[str]) -> tuple[list[str], list[str]]:
-    """Return the words that set any of these keys, and the others."""
-    matching = [word for word in words if not keys.isdisjoint(parse_overrides([word]))]
-    return matching, [word for word in words if word not in matching]
+def _partition_overrides(overrides: Sequence[str], keys: Set[str]) -> tuple[list[str], list[str]]:
+    """Split ``key=value`` overrides into those that set one of ``keys``, and the rest."""
+    matching = [override for override in overrides if not keys.isdisjoint(parse_overrides([override]))]
+    return matching, [override for override in overrides if override not in matching]
 
 
 def plan_contenders(
@@ -113,129 +129,145 @@ def plan_contenders(
 ) -> list[Contender]:
     """Return the rows with their weights and, if the comparison is planned, with plans for the same time budget.
 
-    A model and those derived from it share one plan. Once any of them has begun, its plan stays in force.
+    A model and those derived from it share one plan. Once any of them has started training, its plan is kept.
     """
-    named = [_find_base(model) for model in models]
+    base_models = [_find_base(model) for model in models]
     rows = list_contenders(table, models, request.settings)
-    unweighted = replace(request, weights=None, source=None)
+    request_without_weights = replace(request, weights=None, source=None)
     requests = [
-        replace(request if _find_base(row.model) in named else unweighted, model=row.model, settings=row.settings)
+        replace(
+            request if _find_base(row.model) in base_models else request_without_weights,
+            model=row.model,
+            settings=row.settings,
+        )
         for row in rows
     ]
     for index, row in enumerate(table.rows):
-        if own_weights := row.settings.get(_WEIGHTS):
-            requests[index] = replace(requests[index], weights=Path(str(own_weights)).expanduser(), source=None)
+        if row_weights := row.settings.get(_WEIGHTS_KEY):
+            requests[index] = replace(requests[index], weights=Path(str(row_weights)).expanduser(), source=None)
     table = replace(table, rows=tuple(map(_drop_weights, table.rows)))
     pattern = "seed*/fold*" if folds else "seed*"
-    begun = [next((run.path for run in StoredRun.find(runs_of(out, row.name), pattern)), None) for row in rows]
-    if not _is_planned(table, requests, begun):
-        if any(each.given.get("train.batch_size") == "auto" and each.model_spec.base for each in requests):
+    started_runs = [next((run.path for run in StoredRun.find(runs_of(out, row.name), pattern)), None) for row in rows]
+    if not _is_planned(table, requests, started_runs):
+        if any(item.given.get("train.batch_size") == "auto" and item.model_spec.base for item in requests):
             raise ConfigError("train.batch_size=auto would give a derived model another batch. Give a number.")
-        fetched = (Planner(each).settle_without_planning() for each in requests)
-        return [replace(row, settled=settled) for row, settled in zip(rows, fetched, strict=True)]
-    shaping = [_drop_settings_on_top(each, row) for each, row in zip(requests, table.rows, strict=True)]
-    return _share_plans(rows, shaping, begun, folds)
+        return [
+            replace(row, plan_and_weights=Planner(row_request).settle_without_planning())
+            for row, row_request in zip(rows, requests, strict=True)
+        ]
+    planning_requests = list(map(_drop_plan_independent_settings, requests, table.rows, strict=True))
+    return _share_plans(rows, planning_requests, started_runs, folds)
 
 
 def _drop_weights(row: Row) -> Row:
-    return replace(row, settings={key: value for key, value in row.settings.items() if key != _WEIGHTS})
+    return replace(row, settings={key: value for key, value in row.settings.items() if key != _WEIGHTS_KEY})
 
 
 def _share_plans(
-    rows: Sequence[Contender], requests: Sequence[TrainingRequest], begun: Sequence[Path | None], folds: int
+    rows: Sequence[Contender], requests: Sequence[TrainingRequest], started_runs: Sequence[Path | None], folds: int
 ) -> list[Contender]:
-    """Give one plan to the rows of a kind: those with the same base model, weights and settings in their request.
+    """Plan the rows, with one plan for all that have the same base model, initial weights and requested settings.
 
-    All kinds of one base model and method get the same clips. A row that has begun keeps its plan, and so leads.
+    All rows with the same base model and training method (a family) also get the same clips. A row that has started
+    training keeps its stored plan, and is handled first, so that the other rows follow it.
     """
     members = [_describe_member(request) for request in requests]
-    requests = [_generalise(request) for request in requests]
-    kinds = [
+    requests = [_express_as_base_model(request) for request in requests]
+    plan_keys = [
         (_find_base(row.model), str(request.weights), *sorted(request.settings))
         for row, request in zip(rows, requests, strict=True)
     ]
-    stored_clips = [_spell_inherited(read_plan(run)) if run else [] for run in begun]
-    clips: dict[tuple[str, object], list[str]] = {}
+    stored_clips = [_list_inherited_overrides(read_plan(run)) if run else [] for run in started_runs]
+    clips_by_family: dict[tuple[str, object], list[str]] = {}
     plans: dict[tuple[str, ...], tuple[list[str], PlanAndWeights]] = {}
-    planned = list(rows)
-    for place in sorted(range(len(rows)), key=lambda place: (not stored_clips[place], not begun[place])):
-        row = rows[place]
-        kind = kinds[place]
-        request = requests[place]
+    planned_rows = list(rows)
+    started_first = sorted(range(len(rows)), key=lambda index: (not stored_clips[index], not started_runs[index]))
+    for index in started_first:
+        row = rows[index]
+        plan_key = plan_keys[index]
+        request = requests[index]
         family = (_find_base(row.model), request.given.get("train.method") or "")
-        if begun[place] or kind not in plans:
-            words = ["preset=auto"] if request.weights or not request.wants_plan() else []
-            words += [word for word in clips.get(family, ()) if word not in stored_clips[place]]
-            relatives = sorted({member for member, other in zip(members, kinds, strict=True) if other == kind})
+        if started_runs[index] or plan_key not in plans:
+            overrides = ["preset=auto"] if request.weights or not request.wants_plan() else []
+            overrides += [
+                override for override in clips_by_family.get(family, ()) if override not in stored_clips[index]
+            ]
+            relatives = sorted({member for member, key in zip(members, plan_keys, strict=True) if key == plan_key})
             model = _choose_planned_model(relatives)
             relatives = [relative for relative in relatives if relative != Relative(model)]
-            asked = replace(request, model=model, settings=[*words, *request.settings])
-            settled = Planner(asked, begun[place], folds, relatives).settle(searches=True)
-            plans.setdefault(kind, (words, settled))
-            clips.setdefault(family, _spell_inherited(settled.plan))
+            planning_request = replace(request, model=model, settings=[*overrides, *request.settings])
+            plan_and_weights = Planner(planning_request, started_runs[index], folds, relatives).settle(searches=True)
+            plans.setdefault(plan_key, (overrides, plan_and_weights))
+            clips_by_family.setdefault(family, _list_inherited_overrides(plan_and_weights.plan))
         else:
-            words, settled = plans[kind]
-        _, words = _partition(words, request.model_spec.overrides.keys())
-        planned[place] = replace(row, settings=[*words, *row.settings], settled=settled)
-    return planned
+            overrides, plan_and_weights = plans[plan_key]
+        _, overrides = _partition_overrides(overrides, request.model_spec.overrides.keys())
+        planned_rows[index] = replace(row, settings=[*overrides, *row.settings], plan_and_weights=plan_and_weights)
+    return planned_rows
 
 
 def _describe_member(request: TrainingRequest) -> Relative:
-    """Return what tells a row from the others that share its plan."""
-    added_words, _ = _partition(request.settings, list_added_keys(request.model_spec))
-    return Relative(str(request.model), tuple(added_words))
+    """Return the model and the added settings that distinguish a row from the others that share its plan."""
+    added_overrides, _ = _partition_overrides(request.settings, list_added_keys(request.model_spec))
+    return Relative(str(request.model), tuple(added_overrides))
 
 
-def _generalise(request: TrainingRequest) -> TrainingRequest:
-    """Return a request in the settings of the base model: the recipe of a derived one counts as a row's own."""
+def _express_as_base_model(request: TrainingRequest) -> TrainingRequest:
+    """Return the request with only settings of the base model. A derived model's recipe becomes explicit overrides."""
     added_keys = list_added_keys(request.model_spec)
     recipe = {
         key: value
         for key, value in request.given.items()
-        if key not in request.user.values and not key.startswith(_ON_TOP_OF_A_PLAN)
+        if key not in request.user.values and not key.startswith(_PLAN_INDEPENDENT_KEYS)
     }
-    _, words = _partition(request.settings, added_keys)
-    return replace(request, settings=[*_spell(recipe), *words])
+    _, overrides = _partition_overrides(request.settings, added_keys)
+    return replace(request, settings=[*_format_overrides(recipe), *overrides])
 
 
 def _choose_planned_model(members: Sequence[Relative]) -> str:
     """Return the model for which a shared plan is made. That plan must not rely on the recipe of any one row."""
     first = members[0]
-    has_own_settings = first.settings or registry().get(ModelSpec, first.model).overrides
-    return _find_base(first.model) if has_own_settings else first.model
+    has_custom_settings = first.settings or registry().get(ModelSpec, first.model).overrides
+    return _find_base(first.model) if has_custom_settings else first.model
 
 
-def _spell_inherited(plan: Plan | None) -> list[str]:
+def _list_inherited_overrides(plan: Plan | None) -> list[str]:
+    """Return the overrides that pass a plan's `_INHERITED_KEYS` settings on to another row."""
     choices = plan.choices if plan else ()
-    return _spell({key: value for choice in choices for key, value in choice.settings.items() if key in _INHERITED})
+    return _format_overrides(
+        {key: value for choice in choices for key, value in choice.settings.items() if key in _INHERITED_KEYS}
+    )
 
 
-def _drop_settings_on_top(request: TrainingRequest, row: Row) -> TrainingRequest:
-    """Return what a row's plan is made for: the settings of all rows, and those of its own that shape a plan."""
-    own = {key: value for key, value in row.settings.items() if not key.startswith(_ON_TOP_OF_A_PLAN)}
-    return replace(request, settings=[*_list_shared_settings(request, row), *_spell(own)])
+def _drop_plan_independent_settings(request: TrainingRequest, row: Row) -> TrainingRequest:
+    """Return the request from which a row is planned: the shared settings, and those of the row that affect a plan."""
+    row_settings = {key: value for key, value in row.settings.items() if not key.startswith(_PLAN_INDEPENDENT_KEYS)}
+    return replace(request, settings=[*_list_shared_settings(request, row), *_format_overrides(row_settings)])
 
 
 def _list_shared_settings(request: TrainingRequest, row: Row) -> Sequence[str]:
-    """Return the settings of a row's request without the row's own, which come last."""
+    """Return the settings of a row's request without those of the row itself, which come last."""
     return request.settings[: len(request.settings) - len(row.settings)]
 
 
-def _is_planned(table: Table, requests: Sequence[TrainingRequest], begun: Sequence[Path | None]) -> bool:
-    """Whether all rows get a plan, or none. A method asks for one, and a row's own settings never prevent it."""
-    records = [StoredRun(run).training_record for run in begun if run is not None]
+def _is_planned(table: Table, requests: Sequence[TrainingRequest], started_runs: Sequence[Path | None]) -> bool:
+    """Return whether the rows are planned: all are, or none.
+
+    A published method requires a plan, and the settings of a single row never prevent planning.
+    """
+    records = [StoredRun(run).training_record for run in started_runs if run is not None]
     if "preset" not in requests[0].given and any(record and not record.get("plan") for record in records):
         return False
-    if any(each.given.get("train.method") and each.wants_plan() for each in requests):
+    if any(request.given.get("train.method") and request.wants_plan() for request in requests):
         return True
     return all(
-        replace(each, settings=_list_shared_settings(each, row)).wants_plan()
-        for row, each in zip(table.rows, requests, strict=True)
+        replace(request, settings=_list_shared_settings(request, row)).wants_plan()
+        for row, request in zip(table.rows, requests, strict=True)
     )
 
 
 def _find_base(model: str) -> str:
-    """Return the name of the model from which one is derived; for any other, its own."""
+    """Return the name of a derived model's base model; for any other model, its name."""
     return _name_model(registry().get(ModelSpec, model).base or model)
 
 
@@ -243,5 +275,5 @@ def _name_model(model: str) -> str:
     return registry().name_of("model", TrainingRequest(model=model).model_spec)
 
 
-def _spell(settings: Settings) -> list[str]:
+def _format_overrides(settings: Settings) -> list[str]:
     return [as_word(key, value) for key, value in settings.items()]

@@ -1,6 +1,6 @@
-"""The tables of a comparison, as they are shown and as ``comparison.csv`` and ``.json`` store them.
+"""The tables of a comparison, both for display and as the content of ``comparison.csv`` and ``comparison.json``.
 
-Measurements and estimates are in separate tables, the estimate followed by its caveat.
+Measured and estimated costs are in separate tables, and the estimates are followed by their limitations.
 """
 
 import math
@@ -13,17 +13,17 @@ from typing import Any
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.analysis.uncertainty import OF_CLASSES
 from medvid.evaluation.results import Row, metric_of, read_baselines
-from medvid.experiments.compare.caption import mark_departure, write_caption
+from medvid.experiments.compare.caption import format_paper_label, list_caption_sentences
 from medvid.experiments.compare.compare import Comparison, Entry
 from medvid.experiments.compare.cost import Cost
 from medvid.experiments.compare.differing import tabulate_settings
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
-from medvid.experiments.showing import describe_data, say_once
+from medvid.experiments.showing import describe_data, merge_row_notes
 from medvid.formatting import UNDEFINED, counted, in_brackets, metric_name, number
 from medvid.reports.render.tables import Table
 from medvid.reports.result_tables import (
     describe_cases,
-    describe_doubts,
+    describe_value_warnings,
     flatten_values,
     format_p_value,
     format_value,
@@ -34,8 +34,9 @@ from medvid.reports.result_tables import (
 from medvid_core.tasks import task_of
 
 CostColumns = Mapping[str, Callable[[Cost], float | None]]
+"""For each column heading, the function that reads its value from a `Cost`."""
 
-OF_VIDEO: CostColumns = {
+VIDEO_COLUMNS: CostColumns = {
     "frames of the video": lambda cost: cost.video.frames,
     "frames/s": lambda cost: 1 / cost.video.seconds,
     "preprocessing per frame, ms": lambda cost: cost.video.preparing_s * 1e3,
@@ -45,7 +46,7 @@ OF_VIDEO: CostColumns = {
 }
 """Columns with counts and measurements of a whole video."""
 
-MEASURED: CostColumns = {
+MEASURED_COLUMNS: CostColumns = {
     "parameters, M": lambda cost: cost.parameters / 1e6,
     "GFLOP per clip": lambda cost: cost.gflop_per_clip,
     "time per clip, ms": lambda cost: cost.latency_s * 1e3,
@@ -59,18 +60,18 @@ MEASURED: CostColumns = {
 }
 """Columns with counts and measurements of the network alone."""
 
-ESTIMATED: CostColumns = {
-    "mean spike rate, %": lambda cost: _mean_rate(cost),
+ESTIMATED_COLUMNS: CostColumns = {
+    "mean spike rate, %": lambda cost: _compute_mean_spike_rate(cost),
     "MAC per clip, M": lambda cost: cost.estimate.macs / 1e6,
     "AC per clip, M": lambda cost: cost.estimate.acs / 1e6,
     "estimated energy per clip, µJ": lambda cost: cost.estimate.energy_j * 1e6,
     "estimated energy per frame of a video, µJ": lambda cost: cost.video.estimated_joules * 1e6,
 }
-"""Columns with estimates."""
+"""Columns with estimates for spiking networks."""
 
 
-def _mean_rate(cost: Cost) -> float | None:
-    """Return the mean over layers that receive spikes, in percent; None if none does."""
+def _compute_mean_spike_rate(cost: Cost) -> float | None:
+    """Return the mean spike rate over the layers that receive spikes, in percent; None if none does."""
     rates = cost.estimate.spike_rates.values()
     return 100 * statistics.fmean(rates) if rates else None
 
@@ -82,99 +83,109 @@ def format_quantity(value: float | None, absent: str = "n/a") -> str:
     return f"{value:,.0f}" if abs(value) >= 1000 else format(Decimal(f"{value:.3g}"), ",f")
 
 
-def list_tables(found: Comparison) -> list[Table]:
+def list_tables(comparison: Comparison) -> list[Table]:
     """Return all tables that are not empty. The first is the one for a paper."""
-    tables = [_tabulate_summary(found), _tabulate_results(found)]
-    if compared := sum(bool(entry.differences) for entry in found.rows):
-        correction = f", and with Holm's correction for {compared} models" if compared > 1 else ""
+    tables = [_tabulate_summary(comparison), _tabulate_results(comparison)]
+    if num_compared := sum(bool(entry.differences) for entry in comparison.rows):
+        correction = f", and with Holm's correction for {num_compared} models" if num_compared > 1 else ""
         lead = (
-            f"Each model minus {found.reference}, on the same cases; 95 % interval over patients; p by permutation "
-            f"over patients ({found.resamples} at most){correction}."
+            f"Each model minus {comparison.reference}, on the same cases; 95 % interval over patients; p by "
+            f"permutation over patients ({comparison.resamples} at most){correction}."
         )
-        tables.append(tabulate_differences(found, found.main, f"Differences from {found.reference}", lead))
-    if found.differing_settings:
-        tables.append(tabulate_settings(found.differing_settings))
-    if any(entry.trained.steps is not None for entry in found.rows):
-        tables.append(_tabulate_training(found))
-    if costs := {entry.label: entry.cost for entry in found.rows if entry.cost}:
+        tables.append(
+            tabulate_differences(comparison, comparison.main, f"Differences from {comparison.reference}", lead)
+        )
+    if comparison.differing_settings:
+        tables.append(tabulate_settings(comparison.differing_settings))
+    if any(entry.trained.steps is not None for entry in comparison.rows):
+        tables.append(_tabulate_training(comparison))
+    if costs := {entry.label: entry.cost for entry in comparison.rows if entry.cost}:
         tables += _tabulate_costs(costs)
     return tables
 
 
-def _tabulate_results(found: Comparison) -> Table:
-    run = found.first_run
-    tested = "pooled test folds" if found.folds else f"{run.record.get('split')} part"
-    lead = f"{describe_cases(found)}, {tested} of {run.data_name}. In brackets the 95 % interval over patients."
-    if any(len(entry.runs) > 1 for entry in found.rows):
+def _tabulate_results(comparison: Comparison) -> Table:
+    run = comparison.first_run
+    test_set = "pooled test folds" if comparison.folds else f"{run.record.get('split')} part"
+    lead = f"{describe_cases(comparison)}, {test_set} of {run.data_name}. In brackets the 95 % interval over patients."
+    if any(len(entry.runs) > 1 for entry in comparison.rows):
         lead += (
             " Several seeds: the mean, ± the standard deviation over seeds. Intervals and tests describe how "
             "these networks would do on other patients; the ± describes the effect of another seed."
         )
-    doubts = describe_doubts([entry.values for entry in found.rows], found.main)
-    return tabulate_rows(found, found.main, "Results", "model", {"seeds": lambda row: str(len(row.runs))}, lead, doubts)
-
-
-def tabulate_headline(found: Comparison) -> Table:
-    """Return the first metric of every row, with its difference from the reference, for the console."""
-    columns = _list_headline_columns(found)
-    legend = f"{describe_cases(found)} of {found.first_run.data_name}; in brackets the 95 % interval."
-    if "difference" in columns:
-        correction = "; p is corrected for their number" if len(found.rows) > 2 else ""
-        legend += f" Differences are from {found.reference}{correction}."
-    return Table("Result", list(columns), list(zip(*columns.values(), strict=True)), after=legend)
-
-
-def _list_headline_columns(found: Comparison) -> dict[str, list[str]]:
-    """Return the cells of the rows and baselines by column: the name, the first metric, and its difference."""
-    name = found.headline
-    rows = found.rows_and_baselines
-    differences = [row.differences.get(name) for row in rows]
-    columns = {
-        "model": [row.label for row in rows],
-        name_with_arrow(found, name): [format_value(row[name]) for row in rows],
-    }
-    if any(differences):
-        columns["difference"] = [
-            in_brackets(each.difference, each.low, each.high) if each else "" for each in differences
-        ]
-        columns["p"] = [format_p_value(each.p_holm) if each else "" for each in differences]
-    return columns
-
-
-def _tabulate_summary(found: Comparison) -> Table:
-    """Return the table for a paper: the first metric with its difference and its classes, and the cost."""
-    columns = _list_headline_columns(found)
-    columns["model"][: len(found.rows)] = map(mark_departure, found.rows)
-    of_outputs = [name for name in found.main[1:] if metric_of(name) == metric_of(found.headline)]
-    of_classes = next(filter(None, map(found.list_class_parts, (found.headline, *OF_CLASSES))), {})
-    titles = {name: _name_class_column(found, name, label) for label, name in of_classes.items()}
-    for name in (*titles, *of_outputs):
-        heading = name_with_arrow(found, name, titles.get(name, ""))
-        columns[heading] = [number(row[name].value) for row in found.rows_and_baselines]
-    costs = [_summarise_cost(entry) for entry in found.rows]
-    for heading in dict.fromkeys(heading for cost in costs for heading in cost):
-        columns[heading] = [format_quantity(cost.get(heading)) for cost in costs] + [""] * len(found.baselines)
-    shown = [each for entry in found.rows for each in (entry.values, entry.differences)]
-    return Table(
-        f"{metric_name(found.headline)} on {found.first_run.data_name}",
-        list(columns),
-        list(zip(*columns.values(), strict=True)),
-        " ".join(write_caption(found)),
-        describe_doubts(shown, [found.headline]),
+    warnings = describe_value_warnings([entry.values for entry in comparison.rows], comparison.main)
+    return tabulate_rows(
+        comparison, comparison.main, "Results", "model", {"seeds": lambda row: str(len(row.runs))}, lead, warnings
     )
 
 
-def _name_class_column(found: Comparison, name: str, label: str) -> str:
-    """Return the title of a class's value. Among exclusive classes, a part of balanced accuracy is a sensitivity."""
-    is_exclusive = any(task_of(output).exclusive for output in found.first_run.info.outputs if label in output.classes)
+def tabulate_headline(comparison: Comparison) -> Table:
+    """Return the console table: the headline metric of every row, with its difference from the reference."""
+    columns = _list_headline_columns(comparison)
+    legend = f"{describe_cases(comparison)} of {comparison.first_run.data_name}; in brackets the 95 % interval."
+    if "difference" in columns:
+        correction = "; p is corrected for their number" if len(comparison.rows) > 2 else ""
+        legend += f" Differences are from {comparison.reference}{correction}."
+    return Table("Result", list(columns), list(zip(*columns.values(), strict=True)), after=legend)
+
+
+def _list_headline_columns(comparison: Comparison) -> dict[str, list[str]]:
+    """Return the cells of the rows and baselines by column: the name, the headline metric, and its difference."""
+    name = comparison.headline
+    rows = comparison.rows_and_baselines
+    differences = [row.differences.get(name) for row in rows]
+    columns = {
+        "model": [row.label for row in rows],
+        name_with_arrow(comparison, name): [format_value(row[name]) for row in rows],
+    }
+    if any(differences):
+        columns["difference"] = [
+            in_brackets(difference.difference, difference.low, difference.high) if difference else ""
+            for difference in differences
+        ]
+        columns["p"] = [format_p_value(difference.p_holm) if difference else "" for difference in differences]
+    return columns
+
+
+def _tabulate_summary(comparison: Comparison) -> Table:
+    """Return the table for a paper: the headline metric with its difference and per-class values, and the cost."""
+    columns = _list_headline_columns(comparison)
+    columns["model"][: len(comparison.rows)] = map(format_paper_label, comparison.rows)
+    output_metrics = [name for name in comparison.main[1:] if metric_of(name) == metric_of(comparison.headline)]
+    # Per-class values of the headline metric or, if it has none, of the first metric that has.
+    class_metrics = next(filter(None, map(comparison.list_class_parts, (comparison.headline, *OF_CLASSES))), {})
+    titles = {name: _name_class_column(comparison, name, label) for label, name in class_metrics.items()}
+    for name in (*titles, *output_metrics):
+        heading = name_with_arrow(comparison, name, titles.get(name, ""))
+        columns[heading] = [number(row[name].value) for row in comparison.rows_and_baselines]
+    costs = [_summarise_cost(entry) for entry in comparison.rows]
+    for heading in dict.fromkeys(heading for cost in costs for heading in cost):
+        columns[heading] = [format_quantity(cost.get(heading)) for cost in costs] + [""] * len(comparison.baselines)
+    shown_values = [values for entry in comparison.rows for values in (entry.values, entry.differences)]
+    return Table(
+        f"{metric_name(comparison.headline)} on {comparison.first_run.data_name}",
+        list(columns),
+        list(zip(*columns.values(), strict=True)),
+        " ".join(list_caption_sentences(comparison)),
+        describe_value_warnings(shown_values, [comparison.headline]),
+    )
+
+
+def _name_class_column(comparison: Comparison, name: str, label: str) -> str:
+    """Return the heading of a per-class column. For exclusive classes, per-class balanced accuracy is sensitivity."""
+    is_exclusive = any(
+        task_of(output).exclusive for output in comparison.first_run.info.outputs if label in output.classes
+    )
     return f"Sensitivity, {label}" if is_exclusive and metric_of(name) == "balanced-accuracy" else metric_name(name)
 
 
 def _summarise_cost(entry: Entry) -> dict[str, float | None]:
-    """Return the costs that papers print. If none was measured, the record of the run still has the parameters."""
+    """Return the costs that papers usually report. If none was measured, return only the parameter count."""
     parameters = entry.cost.parameters if entry.cost else entry.trained.record.get("model", {}).get("parameters")
-    of_video = {name: OF_VIDEO[name](entry.cost) for name in ("GFLOP per frame", "frames/s")} if entry.cost else {}
-    return of_video if parameters is None else {"parameters, M": parameters / 1e6, **of_video}
+    video_costs = (
+        {name: VIDEO_COLUMNS[name](entry.cost) for name in ("GFLOP per frame", "frames/s")} if entry.cost else {}
+    )
+    return video_costs if parameters is None else {"parameters, M": parameters / 1e6, **video_costs}
 
 
 def _describe_training(run: FinishedRun) -> dict[str, Any]:
@@ -189,8 +200,8 @@ def _describe_training(run: FinishedRun) -> dict[str, Any]:
     }
 
 
-def _tabulate_training(found: Comparison) -> Table:
-    trainings = {entry.label: _describe_training(entry.trained) for entry in found.rows}
+def _tabulate_training(comparison: Comparison) -> Table:
+    trainings = {entry.label: _describe_training(entry.trained) for entry in comparison.rows}
     rows = [
         [
             label,
@@ -201,20 +212,22 @@ def _tabulate_training(found: Comparison) -> Table:
         ]
         for label, training in trainings.items()
     ]
-    differences = {label: each["differences"] for label, each in trainings.items() if each["method"]}
-    sentences = say_once(differences, "Every row that has one")
-    after = " ".join(["Differences from the method.", *sentences]) if sentences else ""
-    has_several = any(len(entry.runs) > 1 or entry.runs[0].trainings[1:] for entry in found.rows)
-    lead = "These are the first runs. Other folds and seeds may differ in length." if has_several else ""
-    table = Table("Training", ["model", "published method", "clip", "steps", "minutes"], rows, lead, after)
+    differences = {label: training["differences"] for label, training in trainings.items() if training["method"]}
+    sentences = merge_row_notes(differences, "Every row that has one")
+    footnote = " ".join(["Differences from the method.", *sentences]) if sentences else ""
+    has_several_runs = any(len(entry.runs) > 1 or entry.runs[0].trainings[1:] for entry in comparison.rows)
+    lead = "These are the first runs. Other folds and seeds may differ in length." if has_several_runs else ""
+    table = Table("Training", ["model", "published method", "clip", "steps", "minutes"], rows, lead, footnote)
     return _drop_empty_columns(table, UNDEFINED)
 
 
 def _drop_empty_columns(table: Table, absent: str) -> Table:
     """Return a table without the columns in which every row has the placeholder ``absent``."""
-    kept = [index for index in range(len(table.head)) if index == 0 or any(row[index] != absent for row in table.rows)]
-    head = [table.head[index] for index in kept]
-    return replace(table, head=head, rows=[[row[index] for index in kept] for row in table.rows])
+    kept_indices = [
+        index for index in range(len(table.head)) if index == 0 or any(row[index] != absent for row in table.rows)
+    ]
+    head = [table.head[index] for index in kept_indices]
+    return replace(table, head=head, rows=[[row[index] for index in kept_indices] for row in table.rows])
 
 
 def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
@@ -222,7 +235,8 @@ def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
 
     def tabulate(title: str, columns: CostColumns, lead: str, after: str, absent: str = "n/a") -> Table:
         rows = [
-            [label, *(format_quantity(of(cost), absent) for of in columns.values())] for label, cost in costs.items()
+            [label, *(format_quantity(get_value(cost), absent) for get_value in columns.values())]
+            for label, cost in costs.items()
         ]
         return _drop_empty_columns(Table(title, ["model", *columns], rows, lead, after), absent)
 
@@ -232,19 +246,21 @@ def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
         "and so leave out decoding and classical methods, such as DIS flow. Time includes these. Memory is that of "
         "the weights and of the tensors that are computed."
     )
-    yield tabulate("Cost of a video", OF_VIDEO, lead, "")
+    yield tabulate("Cost of a video", VIDEO_COLUMNS, lead, "")
     lead = "The network alone, on one clip in memory, or several for clips/s. A multiply-add counts as two FLOP."
-    conditions = say_once({label: _describe_conditions(cost) for label, cost in costs.items()}, "All rows")
-    yield tabulate("Cost, measured", MEASURED, lead, " ".join(conditions))
+    conditions = merge_row_notes({label: _describe_conditions(cost) for label, cost in costs.items()}, "All rows")
+    yield tabulate("Cost, measured", MEASURED_COLUMNS, lead, " ".join(conditions))
 
     spike_rates = {label: cost.estimate.spike_rates for label, cost in costs.items() if cost.estimate.spike_rates}
     if not spike_rates:
         return
-    silent = {label: list(rates.values()).count(0) for label, rates in spike_rates.items()}
-    remarks = [
-        f"{label}: {counted(count, 'layer')} never received a spike." for label, count in silent.items() if count
+    silent_layer_counts = {label: list(rates.values()).count(0) for label, rates in spike_rates.items()}
+    notes = [
+        f"{label}: {counted(count, 'layer')} never received a spike."
+        for label, count in silent_layer_counts.items()
+        if count
     ]
-    yield tabulate("Energy, estimated", ESTIMATED, "", " ".join([*remarks, ENERGY_CAVEAT]), UNDEFINED)
+    yield tabulate("Energy, estimated", ESTIMATED_COLUMNS, "", " ".join([*notes, ENERGY_CAVEAT]), UNDEFINED)
     for label, rates in spike_rates.items():
         rows = [[layer, format_quantity(100 * rate)] for layer, rate in rates.items()]
         lead = "For every layer that receives spikes, the share of its inputs that are 1, on one clip."
@@ -261,13 +277,13 @@ def _describe_conditions(cost: Cost) -> Iterator[str]:
     yield "; ".join(filter(None, (f"energy: {cost.energy.source}", cost.energy.note)))
 
 
-def list_csv_lines(found: Comparison) -> list[dict[str, Any]]:
+def list_csv_lines(comparison: Comparison) -> list[dict[str, Any]]:
     """Return a line with every number for each model and each trivial baseline."""
-    baselines = [{"model": row.label, **_keep_defined(found, row)} for row in found.baselines.values()]
-    return [*(_flatten_entry(found, entry) for entry in found.rows), *baselines]
+    baselines = [{"model": row.label, **_get_defined_values(comparison, row)} for row in comparison.baselines.values()]
+    return [*(_flatten_entry(comparison, entry) for entry in comparison.rows), *baselines]
 
 
-def _flatten_entry(found: Comparison, entry: Entry) -> dict[str, Any]:
+def _flatten_entry(comparison: Comparison, entry: Entry) -> dict[str, Any]:
     training = _describe_training(entry.trained)
     line: dict[str, Any] = {
         "model": entry.name,
@@ -280,48 +296,53 @@ def _flatten_entry(found: Comparison, entry: Entry) -> dict[str, Any]:
         "steps": training["steps"],
         "minutes": training["minutes"],
     }
-    untrained = _read_untrained(found, entry)
+    untrained = _read_untrained(comparison, entry)
     for name, value in entry.values.items():
         line |= flatten_values(Row(entry.label, {name: value}))
         line |= {f"{name}:deviation_over_seeds": value.deviation, f"{name}:patients": value.patients}
         line[f"{name}:untrained"] = untrained.get(name)
-    for name, each in entry.differences.items():
-        line |= {f"{name}:difference": each.difference, f"{name}:difference_low": each.low}
-        line |= {f"{name}:difference_high": each.high, f"{name}:p": each.p_value, f"{name}:p_holm": each.p_holm}
+    for name, difference in entry.differences.items():
+        line |= {f"{name}:difference": difference.difference, f"{name}:difference_low": difference.low}
+        line |= {
+            f"{name}:difference_high": difference.high,
+            f"{name}:p": difference.p_value,
+            f"{name}:p_holm": difference.p_holm,
+        }
     if entry.cost is not None:
-        line |= {name: of(entry.cost) for name, of in {**OF_VIDEO, **MEASURED}.items()}
+        line |= {name: get_value(entry.cost) for name, get_value in {**VIDEO_COLUMNS, **MEASURED_COLUMNS}.items()}
         line["energy source"] = entry.cost.energy.source
-        line |= {f"(estimated) {name}": of(entry.cost) for name, of in ESTIMATED.items()}
+        line |= {f"(estimated) {name}": get_value(entry.cost) for name, get_value in ESTIMATED_COLUMNS.items()}
     return line
 
 
-def _keep_defined(found: Comparison, baseline: Row) -> dict[str, float]:
-    return {name: baseline[name].value for name in found.names if baseline[name].is_defined}
+def _get_defined_values(comparison: Comparison, baseline: Row) -> dict[str, float]:
+    return {name: baseline[name].value for name in comparison.names if baseline[name].is_defined}
 
 
-def _read_untrained(found: Comparison, entry: Entry) -> dict[str, float]:
+def _read_untrained(comparison: Comparison, entry: Entry) -> dict[str, float]:
+    """Return the metrics of the row's network before training, if they were recorded."""
     untrained = read_baselines(entry.runs[0].record).get("untrained")
-    return _keep_defined(found, untrained) if untrained else {}
+    return _get_defined_values(comparison, untrained) if untrained else {}
 
 
-def as_data(found: Comparison) -> dict[str, Any]:
+def serialise_comparison(comparison: Comparison) -> dict[str, Any]:
     """Return the content of ``comparison.json``."""
     return {
-        "entries": [_store_entry(found, entry) for entry in found.rows],
-        "metrics": {name: found.is_higher_better(name) for name in found.names},
-        "main": found.main,
-        "baselines": {name: _keep_defined(found, row) for name, row in found.baselines.items()},
-        "tasks": list(dict.fromkeys(output.task for output in found.outputs)),
-        "data": describe_data(found.first_run) | {"part": found.first_run.record.get("split")},
-        "notes": list(map(str, found.notes)),
-        "resamples": found.resamples,
-        "reference": found.reference,
-        "differing_settings": found.differing_settings,
+        "entries": [_serialise_entry(comparison, entry) for entry in comparison.rows],
+        "metrics": {name: comparison.is_higher_better(name) for name in comparison.names},
+        "main": comparison.main,
+        "baselines": {name: _get_defined_values(comparison, row) for name, row in comparison.baselines.items()},
+        "tasks": list(dict.fromkeys(output.task for output in comparison.outputs)),
+        "data": describe_data(comparison.first_run) | {"part": comparison.first_run.record.get("split")},
+        "notes": list(map(str, comparison.notes)),
+        "resamples": comparison.resamples,
+        "reference": comparison.reference,
+        "differing_settings": comparison.differing_settings,
         "energy_caveat": ENERGY_CAVEAT,
     }
 
 
-def _store_entry(found: Comparison, entry: Entry) -> dict[str, Any]:
+def _serialise_entry(comparison: Comparison, entry: Entry) -> dict[str, Any]:
     trained = entry.trained
     return {
         "label": entry.name,
@@ -331,10 +352,10 @@ def _store_entry(found: Comparison, entry: Entry) -> dict[str, Any]:
         "runs": [str(run.directory) for run in entry.runs],
         "seeds": [run.seed for run in entry.runs],
         "values": {
-            name: each | {"deviation_over_seeds": entry[name].deviation} for name, each in entry.to_dict().items()
+            name: fields | {"deviation_over_seeds": entry[name].deviation} for name, fields in entry.to_dict().items()
         },
         "differences": {name: difference.to_dict() for name, difference in entry.differences.items()},
-        "untrained": _read_untrained(found, entry),
+        "untrained": _read_untrained(comparison, entry),
         "cost": asdict(entry.cost) if entry.cost else None,
         "variant": trained.variant,
         "training": _describe_training(trained),

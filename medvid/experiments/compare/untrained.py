@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from medvid.experiments.compare.cost import MIB, caller, time_calls
+from medvid.experiments.compare.cost import MIB, make_inference_call, time_calls
 from medvid.experiments.compare.tables import format_quantity
 from medvid.experiments.showing import say_table
 from medvid.experiments.train_many import Contender
@@ -44,16 +44,16 @@ def compare_untrained(rows: Sequence[Contender], data: str | None, summary: str,
     """Measure the rows that ``out`` does not hold yet, and write ``comparison.md`` and ``.csv``."""
     configs = [compose(registry(), row.model, data, row.settings) for row in rows]
     lines = []
-    for row, composed in zip(rows, configs, strict=True):
-        file = out / f"cost-{hash_of(dict(composed.settings))[:8]}.json"
+    for row, resolved in zip(rows, configs, strict=True):
+        file = out / f"cost-{hash_of(dict(resolved.settings))[:8]}.json"
         if not read_json(file).get("ended"):
             progress.say(f"measuring {row.name}")
-            _measure_apart(row, data, file)
-        found = read_json(file)
-        size = " x ".join(map(str, (composed.config.clip.frames, *composed.config.clip.size)))
-        costs = {name: found.get(name, _OUT_OF_MEMORY) for name in _COLUMNS}
-        lines.append({"model": row.name, "clip": size, **costs, "device": found.get("device", "")})
-    cells = [[each if isinstance(each, str) else format_quantity(each) for each in line.values()] for line in lines]
+            _measure_in_subprocess(row, data, file)
+        measurements = read_json(file)
+        size = " x ".join(map(str, (resolved.config.clip.frames, *resolved.config.clip.size)))
+        costs = {name: measurements.get(name, _OUT_OF_MEMORY) for name in _COLUMNS}
+        lines.append({"model": row.name, "clip": size, **costs, "device": measurements.get("device", "")})
+    cells = [[cell if isinstance(cell, str) else format_quantity(cell) for cell in line.values()] for line in lines]
     table = Table("Cost, measured", list(lines[0]), cells, _LEAD)
     write_rows(out / "comparison.csv", lines)
     write_text(out / "comparison.md", as_markdown(summary, (), [table]))
@@ -61,14 +61,15 @@ def compare_untrained(rows: Sequence[Contender], data: str | None, summary: str,
     progress.say(f"wrote    {out / 'comparison.md'}")
 
 
-def _measure_apart(row: Contender, data: str | None, file: Path) -> None:
+def _measure_in_subprocess(row: Contender, data: str | None, file: Path) -> None:
     """Measure a row in another process. If its memory runs out, the file keeps what it has measured by then."""
     try:
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
             pool.submit(_measure, row, data, file).result()
     except (RuntimeError, MemoryError) as error:
-        lacks_memory = file.exists() if isinstance(error, BrokenProcessPool) else trouble(error)
-        if not (lacks_memory or is_out_of_memory(error)):
+        # A process that dies after it has written its file was most likely killed for lack of memory.
+        is_memory_failure = file.exists() if isinstance(error, BrokenProcessPool) else trouble(error)
+        if not (is_memory_failure or is_out_of_memory(error)):
             raise
     write_json(file, read_json(file) | {"ended": True})
 
@@ -77,15 +78,16 @@ def _measure(row: Contender, data: str | None, file: Path) -> None:
     """Write the costs of a row to a file, those of inference first."""
     session = PlanAndWeights().dry_session(compose(registry(), row.model, data, row.settings))
     device = session.accelerator.device
-    found: dict[str, Any] = {"device": f"{describe_device(device)}, threads: {torch.get_num_threads()}"}
-    write_json(file, found)
+    measurements: dict[str, Any] = {"device": f"{describe_device(device)}, threads: {torch.get_num_threads()}"}
+    write_json(file, measurements)
     network = session.network.to(device).eval()
     batch = to_device(collate([session.build_dataset()[ClipKey(0, 0, 0)]]), device)
-    infer = caller(network, batch, device)
-    found["inference, MiB"] = (sum(each.nbytes for each in network.parameters()) + peak_bytes(infer, device)) / MIB
-    found["inference, ms"] = 1e3 * min(time_calls(infer, calls=10, seconds=2.0))
-    write_json(file, found)
+    infer = make_inference_call(network, batch, device)
+    weight_bytes = sum(parameter.nbytes for parameter in network.parameters())
+    measurements["inference, MiB"] = (weight_bytes + peak_bytes(infer, device)) / MIB
+    measurements["inference, ms"] = 1e3 * min(time_calls(infer, calls=10, seconds=2.0))
+    write_json(file, measurements)
     network.train()
     step = TrialStep(session)
-    found["training, MiB"] = (step.held_bytes + peak_bytes(lambda: step.compute_gradients(batch), device)) / MIB
-    write_json(file, found)
+    measurements["training, MiB"] = (step.held_bytes + peak_bytes(lambda: step.compute_gradients(batch), device)) / MIB
+    write_json(file, measurements)

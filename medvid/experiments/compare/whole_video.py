@@ -1,4 +1,4 @@
-"""Take a video of a run the whole way that prediction takes it, so that nothing is left out of its cost."""
+"""The end-to-end workload for measuring cost: decoding, preprocessing and predicting one video."""
 
 import time
 from collections import deque
@@ -21,47 +21,47 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import masks_of
 
 
-def find_own_case(directory: Path) -> tuple[ResolvedConfig, Case]:
-    """Return the settings of a run, and the first case on which it was scored."""
+def load_first_test_case(directory: Path) -> tuple[ResolvedConfig, Case]:
+    """Return the resolved config of a run and its first test case, or else the first case of its data set."""
     run = StoredRun(directory)
-    composed = compose(registry(), config_file=run / run.CONFIG)
-    cases = index_data(composed).cases
-    scored = run.splits.get(run.training_record.get("split", "test")) or [cases[0].case_id]
-    return composed, next((case for case in cases if case.case_id == scored[0]), cases[0])
+    resolved = compose(registry(), config_file=run / run.CONFIG)
+    cases = index_data(resolved).cases
+    test_ids = run.splits.get(run.training_record.get("split", "test")) or [cases[0].case_id]
+    return resolved, next((case for case in cases if case.case_id == test_ids[0]), cases[0])
 
 
-class WholeVideo:
-    """A call reads, prepares and predicts a run's first scored video, with empty caches.
+class VideoBenchmark:
+    """A callable that decodes, preprocesses and predicts a run's first test video, with empty caches.
 
-    A model of masks that is unsure of a video tries it again, turned or padded. These passes depend on the video and on
-    how well the model is trained, not on its architecture, so they are left out.
+    In normal prediction, a segmentation model with low confidence tries the video again, rotated or padded. These
+    extra passes depend on the video and on the training, not on the architecture, so they are excluded here.
 
     Attributes:
-        frames: of the recording.
+        frames: the number of frames in the video.
         preparing_s: the seconds that preprocessing took in the last call.
     """
 
     def __init__(self, predictor: Predictor, directory: Path) -> None:
-        composed, case = find_own_case(directory)
-        pointing = pointing_of(composed.model, composed.config.evaluate)
+        resolved, case = load_first_test_case(directory)
+        pointing = pointing_of(resolved.model, resolved.config.evaluate)
         self.frames = case.frames
         self.preparing_s = 0.0
-        self._cache = composed.config.cache
-        self._prompts = pointing.annotated(case, composed.config.evaluate.prompt) if pointing else None
-        self._videos = predictor.open([drop_masks(case)], batch_size=composed.config.evaluate.batch_size)
+        self._cache = resolved.config.cache
+        self._prompts = pointing.annotated(case, resolved.config.evaluate.prompt) if pointing else None
+        self._videos = predictor.open([drop_masks(case)], batch_size=resolved.config.evaluate.batch_size)
 
     def __call__(self) -> None:
-        """Take the video the whole way, and drop its answers."""
+        """Run the whole prediction pipeline once, and discard the predictions."""
         with open_private_folder(self._cache) as folder:
             windows = replace(self._videos.windows, clips=replace(self._videos.windows.clips, cache=str(folder)))
             videos = replace(self._videos, opened=replace(self._videos.opened, windows=windows))
-            began = time.perf_counter()
+            start_time = time.perf_counter()
             (case,) = videos
-            self.preparing_s = time.perf_counter() - began
+            self.preparing_s = time.perf_counter() - start_time
             if masks_of(videos.predictor.info.outputs):
                 adaptation = choose_adaptation(videos.predictor.info, case, windows, preview=None)
                 deque(videos.predictor.masks(case, windows.with_adaptation(adaptation), self._prompts), maxlen=0)
             videos.predictor.answers(case, windows)
-            if windows.device.type == "cuda":  # masks stay there, so that nothing has waited for the last
+            if windows.device.type == "cuda":  # the masks stay on the GPU, so nothing has waited for the last kernel
                 torch.cuda.synchronize(windows.device)
             release_files()

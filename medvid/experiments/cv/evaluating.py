@@ -1,6 +1,7 @@
-"""Evaluate a stored model. On its own data, a cross-validation is scored fold by fold, and the folds are pooled.
+"""The ``evaluate`` command, for a run, a model file or a cross-validation.
 
-On any other cases, it is one model: the mean of its folds.
+On its original data, a cross-validation is scored fold by fold, and the folds are pooled. On any other cases, it is
+scored as one model: the ensemble of its folds.
 """
 
 from collections.abc import Sequence
@@ -17,9 +18,9 @@ from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.plan import check_settings
 from medvid.evaluation.selection import OwnCasesError
 from medvid.evaluation.staleness import CurrentData
-from medvid.experiments.cv.folds import Divided
-from medvid.experiments.cv.page import say_result, write_cv
-from medvid.experiments.cv.pooled import pool
+from medvid.experiments.cv.folds import FoldedData
+from medvid.experiments.cv.page import log_cv_result, write_cv
+from medvid.experiments.cv.pooled import pool_folds
 from medvid.reports.breakdown import in_lines, looked_at, write_breakdowns
 from medvid.reports.show import show_scored
 from medvid.statistics.intervals import RESAMPLES
@@ -37,7 +38,7 @@ from medvid_core.runs.stored import StoredRun
 
 @dataclass(frozen=True)
 class EvaluationRequest:
-    """What ``evaluate`` is asked for. The fields are the arguments of `score_model`."""
+    """The options of ``evaluate``. The fields are the arguments of `score_model`."""
 
     run_or_file: Path
     data: str | None
@@ -51,7 +52,7 @@ class EvaluationRequest:
 
 @dataclass(frozen=True)
 class _ScoredFold:
-    """What pooling needs of a fold's `Scored`. That also holds the network, which must not stay in memory."""
+    """The fields of a fold's `Scored` that pooling needs. `Scored` holds the network, which must not stay in memory."""
 
     run: FinishedRun
     index: Index
@@ -65,7 +66,7 @@ class _ScoredFold:
 def evaluate_stored(request: EvaluationRequest) -> Path:
     """Score a run, a model file or a cross-validation, and return the folder of the result. Errors: `score_model`."""
     stored = StoredRun(request.run_or_file)
-    # If the data define a test set, it is in no fold, and the mean of the folds is tested on it.
+    # If the data set defines a test set, that is in no fold, and the ensemble of the folds is tested on it.
     can_pool = bool(stored.runs) and request.split in (None, "test") and not Folds.read(stored.folds_file).held_out
     if not can_pool or request.data is not None:
         try:
@@ -82,27 +83,32 @@ def _evaluate_folds(cv: StoredRun, request: EvaluationRequest) -> Path:
     runs = [read_finished(run.path) for run in cv.runs]
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
-    usual = cv / ("evaluation-folds-bf16" if request.precision == "bf16" else "evaluation-folds")
-    wanted = request.out or (from_main(accelerator, lambda: find_free_folder(usual)) if request.numbered else usual)
-    with reserved(accelerator, wanted, check=require_free) as out, indexed_once():
-        from_main(accelerator, lambda: _begin(out))
+    default_folder = cv / ("evaluation-folds-bf16" if request.precision == "bf16" else "evaluation-folds")
+    if request.out:
+        folder = request.out
+    elif request.numbered:
+        folder = from_main(accelerator, lambda: find_free_folder(default_folder))
+    else:
+        folder = default_folder
+    with reserved(accelerator, folder, check=require_free) as out, indexed_once():
+        from_main(accelerator, lambda: _mark_unfinished(out))
         folds = []
         try:
-            for number, run in enumerate(runs):
-                progress.say(f"fold     {number + 1} of {len(runs)}: {run.directory}")
-                folds.append(_score_fold(run, out / f"fold{number}", request))
+            for fold_index, run in enumerate(runs):
+                progress.say(f"fold     {fold_index + 1} of {len(runs)}: {run.directory}")
+                folds.append(_score_fold(run, out / f"fold{fold_index}", request))
         finally:
-            if accelerator.is_main_process and not any(out.glob("fold*")):  # it was refused
+            if accelerator.is_main_process and not any(out.glob("fold*")):  # it failed before anything was scored
                 forget(out)
         if accelerator.is_main_process:
             _write_pooled(cv, folds, out, progress)
-            for folder in (out, *(fold.run.tables.path for fold in folds)):
-                forget(folder)
+            for finished_folder in (out, *(fold.run.tables.path for fold in folds)):
+                forget(finished_folder)
         accelerator.wait_for_everyone()
     return out
 
 
-def _begin(out: Path) -> None:
+def _mark_unfinished(out: Path) -> None:
     """Mark the folder as unfinished. Of a stopped evaluation, keep only the rows, which are checked when reused."""
     (out / UNFINISHED).mkdir(exist_ok=True)
     for fold in out.glob("fold*/"):
@@ -112,22 +118,23 @@ def _begin(out: Path) -> None:
 
 
 def _score_fold(run: FinishedRun, out: Path, request: EvaluationRequest) -> _ScoredFold:
-    of_fold = replace(request, run_or_file=run.directory, split="test", out=out)
-    scored = score_model(**vars(of_fold), show=show_scored, is_step=True)
+    fold_request = replace(request, run_or_file=run.directory, split="test", out=out)
+    scored = score_model(**vars(fold_request), show=show_scored, is_step=True)
     create_accelerator().wait_for_everyone()  # the main process writes the tables
-    evaluated = run.with_scores(out)
-    evaluated = replace(evaluated, info=replace(evaluated.info, pooling=describe(scored.model).pooling))
+    evaluated_run = run.with_scores(out)
+    evaluated_run = replace(evaluated_run, info=replace(evaluated_run.info, pooling=describe(scored.model).pooling))
     assert scored.index is not None
     mapping_notes = scored.scorer.matching.record()["said"] if scored.scorer.matching else []
-    return _ScoredFold(evaluated, scored.index, scored.cases, scored.rows, dict(scored.columns), mapping_notes)
+    return _ScoredFold(evaluated_run, scored.index, scored.cases, scored.rows, dict(scored.columns), mapping_notes)
 
 
 def _write_pooled(cv: StoredRun, folds: Sequence[_ScoredFold], out: Path, progress: Progress) -> None:
+    """Pool the evaluated folds, write the files of a cross-validation to ``out``, and log the result."""
     progress.say("pooling  the test cases of all folds")
     runs = [fold.run for fold in folds]
     videos = tuple(video for fold in folds for case in fold.cases for video in case.videos)
     data = CurrentData(replace(folds[0].index, cases=videos), runs[0].info.outputs)
-    pooled = pool(runs, Divided(Folds.read(cv.folds_file), data=data), out, RESAMPLES, folds[0].index)
+    pooled = pool_folds(runs, FoldedData(Folds.read(cv.folds_file), data=data), out, RESAMPLES, folds[0].index)
     breakdowns = [_break_down_folds(column, folds, pooled.joined) for column in folds[0].columns]
     mapping_notes = dict.fromkeys(f"{note}." for fold in folds for note in fold.mapping_notes)
     notes = [*make_remarks("note", list(mapping_notes)), *pooled.notes, *make_remarks("note", looked_at(breakdowns))]
@@ -136,7 +143,7 @@ def _write_pooled(cv: StoredRun, folds: Sequence[_ScoredFold], out: Path, progre
     write_cv(pooled)
     for breakdown in breakdowns:
         progress.say("\n".join(["", *in_lines(breakdown)]), stdout=True)
-    say_result(progress, pooled, cv.path)
+    log_cv_result(progress, pooled, cv.path)
 
 
 def _break_down_folds(column: str, folds: Sequence[_ScoredFold], joined: FinishedRun) -> Breakdown:

@@ -12,7 +12,7 @@ from medvid.cohort.preparation import plan_preparation, prepare_index
 from medvid.cohort.pseudonyms import write_paths
 from medvid.cohort.splits import fixes_parts
 from medvid.evaluation.staleness import CurrentData, can_score_new_annotations, list_learnt_cases
-from medvid.experiments.cv.make_folds import check_classes, lacking, made_with, make_folds
+from medvid.experiments.cv.make_folds import check_classes, get_fold_settings, lacking, make_folds
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import from_main
@@ -27,127 +27,137 @@ from medvid_core.tasks import has_target, masks_of, without_masks
 
 DEFAULT_FOLDS = 5
 CONTENTS = "contents.json"
-"""The contents of every case, stored next to the folds: read once, and again if files have changed."""
+"""The file next to the folds that caches the `Content` of every case. A case is read again if its files change."""
 
 
 @dataclass(frozen=True)
-class Divided:
-    """Data divided into folds.
+class FoldedData:
+    """A data set with its cross-validation folds.
 
     Attributes:
-        folds: which case is in which fold.
-        contents: the contents of each case, by id.
-        lost: known classes of the cases that cannot be prepared, by id.
-        data: all cases, to which stored runs are compared.
+        folds: the ids of the cases in each fold.
+        contents: the label statistics of each case, such as its classes, by id.
+        skipped_classes: the known classes of the cases that cannot be used, by id.
+        data: the current state of all cases, against which stored runs are checked.
     """
 
     folds: Folds
     contents: Mapping[str, Content] = field(default_factory=dict)
-    lost: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    skipped_classes: Mapping[str, frozenset[str]] = field(default_factory=dict)
     data: CurrentData = field(default_factory=lambda: CurrentData(Index(cases=(), outputs=()), ()))
 
 
 def find_fold_runs(out: Path) -> list[StoredRun]:
-    """Return the runs of folds that have begun in the folder of a cross-validation."""
+    """Return the runs of folds that have started in the folder of a cross-validation."""
     return [*StoredRun.find(out, "fold*"), *StoredRun.find(out, "grid/*/fold*")]
 
 
-def agree_on_folds(out: Path, composed: ResolvedConfig, wanted: int | None, progress: Progress) -> Divided:
+def load_or_create_folds(out: Path, resolved: ResolvedConfig, num_folds: int | None, progress: Progress) -> FoldedData:
     """Return the folds of the folder, created and written by the main process if there are none yet.
 
     If the model needs prepared videos, cases are prepared first, so that only usable ones are divided.
 
     Args:
         out: the folder of the cross-validation.
-        composed: the configuration; ``split.file`` may name existing folds to use.
-        wanted: number of folds; None for the number in the file, else `DEFAULT_FOLDS`.
+        resolved: the configuration; ``split.file`` may name existing folds to use.
+        num_folds: number of folds; None for the number in the file, else `DEFAULT_FOLDS`.
         progress: shows lines of progress.
 
     Raises:
-        DataError: the folds do not divide the data, a class is missing from training cases, or masks were changed after
-            models were trained here. ConfigError: they are not the requested folds.
+        DataError: the folds do not match the data, a class is missing from the training cases, or masks were changed
+            after models were trained here.
+        ConfigError: the stored folds are not the requested ones.
     """
     accelerator = create_accelerator()
-    index = index_data(composed)
+    index = index_data(resolved)
     check_processes_have_same_data(accelerator, index.cases)
     cases = list(index.cases)
-    if preparation := plan_preparation(registry(), composed.config.preprocess, composed.input_spec.streams):
-        index, prepared = prepare_index(index, composed, preparation, accelerator, progress)
-        prepared.check_classes(index.cases, composed.outputs(index.outputs))
+    if preparation := plan_preparation(registry(), resolved.config.preprocess, resolved.input_spec.streams):
+        index, prepared = prepare_index(index, resolved, preparation, accelerator, progress)
+        prepared.check_classes(index.cases, resolved.outputs(index.outputs))
         cases = prepared.of(index.cases)
-    divided = from_main(accelerator, lambda: _divide(out, composed, index, cases, wanted, progress))
-    Content.remember(divided.contents.values())
-    return divided
+    cv_data = from_main(accelerator, lambda: _load_or_create_on_main(out, resolved, index, cases, num_folds, progress))
+    Content.remember(cv_data.contents.values())
+    return cv_data
 
 
-def _divide(
-    out: Path, composed: ResolvedConfig, index: Index, cases: Sequence[Case], wanted: int | None, progress: Progress
-) -> Divided:
+def _load_or_create_on_main(
+    out: Path, resolved: ResolvedConfig, index: Index, cases: Sequence[Case], num_folds: int | None, progress: Progress
+) -> FoldedData:
     """Read the folds, or make and write them. ``cases`` are those of the index that could be prepared."""
-    outputs = composed.outputs(index.outputs)
+    outputs = resolved.outputs(index.outputs)
     path = StoredRun(out).folds_file
-    source = path if path.is_file() else Path(composed.config.split.file or path)
+    source = path if path.is_file() else Path(resolved.config.split.file or path)
     if source == path and not path.is_file():
-        _check_annotated(_set_test_apart(cases)[1], outputs)
+        _, fold_cases = _hold_out_test_set(cases)
+        _check_annotated(fold_cases, outputs)
         contents = _read_contents(out, cases, outputs, progress)
-        folds = _make(composed, index, cases, contents, DEFAULT_FOLDS if wanted is None else wanted)
-        _write(path, folds)  # even if they are refused: then they can be edited
+        folds = _create_folds(resolved, index, cases, contents, DEFAULT_FOLDS if num_folds is None else num_folds)
+        _write_folds(path, folds)  # before they are checked, so that the user can edit folds that are rejected
     else:
         folds = Folds.read(source, index.cases)
-        if wanted not in (None, len(folds.test)):
+        if num_folds not in (None, len(folds.test)):
             advice = "Choose another --out" if source == path else "Leave --folds out"
-            raise ConfigError(f"{source} holds {len(folds.test)} folds, not {wanted}. {advice}.")
+            raise ConfigError(f"{source} holds {len(folds.test)} folds, not {num_folds}. {advice}.")
         if source == path:
-            _check_same_split(folds, path, composed, index.cases)
+            _check_same_split(folds, path, resolved, index.cases)
         contents = _read_contents(out, cases, outputs, progress)
-        # cases that were unusable when the folds were made are not in them; cases that are unusable now may be
-        expected = set(contents).union(*folds.test, folds.held_out, folds.training_only)
-        folds.check([case for case in index.cases if case.case_id in expected], str(source))
+        # The folds lack the cases that were unusable when they were made, and may list cases that are unusable now.
+        expected_ids = set(contents).union(*folds.test, folds.held_out, folds.training_only)
+        folds.check([case for case in index.cases if case.case_id in expected_ids], str(source))
         if folds.lacks_validation:
             usable = [case for case in cases if case.case_id in contents]
             folds = folds.draw_validation(
-                usable, outputs, contents, composed.config.split, composed.config.evaluate.model_labelled
+                usable, outputs, contents, resolved.config.split, resolved.config.evaluate.model_labelled
             )
-            folds = replace(folds, made_with=made_with(composed.config.split))
+            folds = replace(folds, made_with=get_fold_settings(resolved.config.split))
     check_classes(folds, contents, str(source), Content.list_optional_classes(outputs))
     if source != path:
-        _write(path, folds)
+        _write_folds(path, folds)
     if index.paths:
         progress.say(write_paths(out, index.paths))
-    _say_folds(progress, folds, contents, path)
+    _log_folds(progress, folds, contents, path)
     unusable = [case for case in index.cases if case.case_id not in contents]
-    lost = {case.case_id: Content.of(case, without_masks(outputs)).classes for case in unusable}
-    return Divided(folds, contents, lost, CurrentData(index, outputs))
+    skipped_classes = {case.case_id: Content.of(case, without_masks(outputs)).classes for case in unusable}
+    return FoldedData(folds, contents, skipped_classes, CurrentData(index, outputs))
 
 
-def _make(
-    composed: ResolvedConfig, index: Index, cases: Sequence[Case], contents: Mapping[str, Content], count: int
+def _create_folds(
+    resolved: ResolvedConfig, index: Index, cases: Sequence[Case], contents: Mapping[str, Content], num_folds: int
 ) -> Folds:
-    """Divide those of the cases that have ``contents``."""
-    config = composed.config
+    """Assign the usable cases, which are those in ``contents``, to folds."""
+    config = resolved.config
     usable = [case for case in cases if case.case_id in contents]
-    held_out, folded = _set_test_apart(usable)
-    has_drawn_masks = any(case.drop_model_labels().mask_count for case in usable)
-    lineage = Lineage.of_start(composed.weights_file, config.data_root)
+    held_out, fold_cases = _hold_out_test_set(usable)
+    has_manual_masks = any(case.drop_model_labels().mask_count for case in usable)
+    lineage = Lineage.of_start(resolved.weights_file, config.data_root)
     lineage.refuse_namesakes(index.cases, usable, config)
-    learnt = lineage.find_untestable(index.cases, config, count)
-    scores_model_labels = config.evaluate.model_labelled or not has_drawn_masks
-    held = [contents[case.case_id] for case in folded]
-    folds = make_folds(folded, composed.outputs(index.outputs), held, count, config.split, scores_model_labels, learnt)
-    left_out = tuple(case.case_id for case in index.cases if case.case_id not in contents)
-    return replace(folds, held_out=tuple(held_out), left_out=left_out)
+    seen_ids = lineage.find_untestable(index.cases, config, num_folds)
+    scores_model_labels = config.evaluate.model_labelled or not has_manual_masks
+    fold_contents = [contents[case.case_id] for case in fold_cases]
+    folds = make_folds(
+        fold_cases,
+        resolved.outputs(index.outputs),
+        fold_contents,
+        num_folds,
+        config.split,
+        scores_model_labels,
+        seen_ids,
+    )
+    excluded_ids = tuple(case.case_id for case in index.cases if case.case_id not in contents)
+    return replace(folds, held_out=tuple(held_out), left_out=excluded_ids)
 
 
-def _say_folds(progress: Progress, folds: Folds, contents: Mapping[str, Content], path: Path) -> None:
+def _log_folds(progress: Progress, folds: Folds, contents: Mapping[str, Content], path: Path) -> None:
     sizes = " + ".join(str(len(names)) for names in folds.test)
     held_out = f"; {len(folds.held_out)} held out" if folds.held_out else ""
     training_only = f"; {len(folds.training_only)} are only trained on" if folds.training_only else ""
     progress.say(f"folds    {sizes} test cases: {path}{held_out}{training_only}")
-    for number, names in lacking(folds, contents, "test").items():
-        progress.note(f"no test case of fold {number} holds {', '.join(names)}")
+    for fold, names in lacking(folds, contents, "test").items():
+        progress.note(f"no test case of fold {fold} holds {', '.join(names)}")
 
 
-def _write(path: Path, folds: Folds) -> None:
+def _write_folds(path: Path, folds: Folds) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     write_json(path, folds.to_dict())
 
@@ -164,27 +174,29 @@ def _read_contents(
         return {case.case_id: Content.of(case, outputs) for case in cases}
     path = out / CONTENTS
     try:
-        kept = {name: Content.from_dict(data) for name, data in read_json(path).items()}
+        cached = {name: Content.from_dict(data) for name, data in read_json(path).items()}
     except (AttributeError, KeyError, TypeError) as error:
         raise DataError(f"{path} is damaged: {error!r}. Remove it to go on without it.") from error
-    Content.remember(kept.values())
+    Content.remember(cached.values())
     progress.say(f"looking  at the contents of {len(cases)} cases", "once")
-    each = zip(progress.track(cases, "cases"), Content.of_each(cases, outputs), strict=True)
-    found = {case.case_id: content for case, content in each}
-    if edited := [name for name, content in found.items() if name in kept and kept[name].digest != content.digest]:
-        _refuse_learnt_masks(out, edited)
-    if found != kept:
+    pairs = zip(progress.track(cases, "cases"), Content.of_each(cases, outputs), strict=True)
+    contents = {case.case_id: content for case, content in pairs}
+    if edited := [
+        name for name, content in contents.items() if name in cached and cached[name].digest != content.digest
+    ]:
+        _reject_edited_training_masks(out, edited)
+    if contents != cached:
         out.mkdir(parents=True, exist_ok=True)
-        write_json(path, {name: content.to_dict() for name, content in found.items()})
-    damaged = find_damaged_masks(found)
-    return {name: content for name, content in found.items() if name not in damaged}
+        write_json(path, {name: content.to_dict() for name, content in contents.items()})
+    damaged = find_damaged_masks(contents)
+    return {name: content for name, content in contents.items() if name not in damaged}
 
 
-def _refuse_learnt_masks(out: Path, edited: Sequence[str]) -> None:
-    """Raise a `DataError` if a run in the folder has learnt from one of the cases whose masks were edited."""
+def _reject_edited_training_masks(out: Path, edited: Sequence[str]) -> None:
+    """Raise a `DataError` if a run in the folder was trained on one of the cases whose masks were edited."""
     for run in (*find_fold_runs(out), *StoredRun.find(out, "final")):
-        learnt = list_learnt_cases(run) if can_score_new_annotations(run) else set(edited)
-        if changed := [name for name in edited if name in learnt]:
+        trained_ids = list_learnt_cases(run) if can_score_new_annotations(run) else set(edited)
+        if changed := [name for name in edited if name in trained_ids]:
             raise DataError(
                 f"The masks of {len(changed)} case(s), e.g. {changed[0]!r}, are not those on which {run} was trained, "
                 "and results on different masks cannot be pooled. Choose another --out, or restore the files and the "
@@ -192,47 +204,50 @@ def _refuse_learnt_masks(out: Path, edited: Sequence[str]) -> None:
             )
 
 
-def _set_test_apart(cases: Sequence[Case]) -> tuple[list[str], list[Case]]:
+def _hold_out_test_set(cases: Sequence[Case]) -> tuple[list[str], list[Case]]:
     """Return the ids of the test cases fixed by the data set, and all other cases."""
     if not fixes_parts(cases):
         return [], list(cases)
-    return [c.case_id for c in cases if c.split == "test"], [case for case in cases if case.split != "test"]
+    test_ids = [case.case_id for case in cases if case.split == "test"]
+    return test_ids, [case for case in cases if case.split != "test"]
 
 
 def _check_annotated(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
-    """Raise a `DataError` if no case has anything to learn."""
+    """Raise a `DataError` if no case is annotated for any of the outputs."""
     if not any(has_target(case, *outputs) for case in cases):
-        named = ", ".join(output.name for output in outputs)
+        output_names = ", ".join(output.name for output in outputs)
         raise DataError(
-            f"There is no annotation of {named} in any of the {len(cases)} cases that are not held out. Annotate some."
+            f"There is no annotation of {output_names} in any of the {len(cases)} cases that are not held out. "
+            "Annotate some."
         )
 
 
-def _check_same_split(folds: Folds, path: Path, composed: ResolvedConfig, cases: Sequence[Case]) -> None:
-    """Raise a `ConfigError` if the settings ask for other folds than those in ``path``."""
-    split = composed.config.split
-    for key, asked in made_with(split).items():
-        if (stored := folds.made_with.get(key, asked)) != asked:
-            raise ConfigError(f"{path} was made with split.{key}={stored}, not {asked}. Choose another --out.")
+def _check_same_split(folds: Folds, path: Path, resolved: ResolvedConfig, cases: Sequence[Case]) -> None:
+    """Raise a `ConfigError` if the split settings would give other folds than those stored in ``path``."""
+    split = resolved.config.split
+    for key, requested in get_fold_settings(split).items():
+        stored = folds.made_with.get(key, requested)
+        if stored != requested:
+            raise ConfigError(f"{path} was made with split.{key}={stored}, not {requested}. Choose another --out.")
     if not split.file:
         return
-    given = Folds.read(Path(split.file), cases)
-    if given.lacks_validation:
-        given = replace(given, val=folds.val)
-    if _list_parts(given) != _list_parts(folds):
+    requested_folds = Folds.read(Path(split.file), cases)
+    if requested_folds.lacks_validation:
+        requested_folds = replace(requested_folds, val=folds.val)
+    if _list_id_sets(requested_folds) != _list_id_sets(folds):
         raise ConfigError(f"{path} holds other folds than {split.file}. Choose another --out.")
 
 
-def _list_parts(folds: Folds) -> list[set[str]]:
+def _list_id_sets(folds: Folds) -> list[set[str]]:
     return [set(names) for names in (*folds.test, *folds.val, folds.held_out, folds.training_only)]
 
 
-def require_test_result(directory: Path, divided: Divided, fold: int | None) -> None:
+def require_test_result(directory: Path, cv_data: FoldedData, fold: int | None) -> None:
     """Raise a `DataError` if the run of a fold has ended without scoring a test case. None is the final model."""
     run = StoredRun(directory)
     if fold is not None and run.is_run and run.status == "done" and run.record.get("split") != "test":
         raise DataError(
-            f"Fold {fold} has no result: none of its {len(divided.folds.test[fold])} test cases can be used "
+            f"Fold {fold} has no result: none of its {len(cv_data.folds.test[fold])} test cases can be used "
             f"(see 'skipped' in {run / run.RECORD}). Repair them, or remove them from the data and "
             "choose another --out."
         )

@@ -1,4 +1,4 @@
-"""Settings with several values, ``optimizer.lr=1e-3,1e-4``: every combination is a point of a grid."""
+"""Hyperparameter grid search: settings with several values, such as ``optimizer.lr=1e-3,1e-4``, span the grid."""
 
 import fnmatch
 import itertools
@@ -13,7 +13,7 @@ from medvid.system.file_names import safe_names
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.limits import GRID_POINTS
 
-FIXED = {
+FIXED_KEYS = {
     "dataset": "the points would not be scored on the same cases",
     "split": "the points would not be scored on the same cases",
     "train.method": "each method needs a plan of its own, as the rows of compare get",
@@ -25,21 +25,21 @@ FIXED = {
     "seed": "the best of several seeds is chance; medvid-run compare --seeds shows how much they differ",
 }
 """Settings, or whole sections, that must be the same at every point, with the reason."""
-_SECTIONS = ("dataset", "split", "evaluate")
-_ALIKE = ("metrics", "outputs", "evaluate.at", "evaluate.prompt", "dataset.*", "split.*")
-"""Settings whose final value must be the same at every point, whatever sets them: a preset sets several at once."""
-_SEEN = ("clip.size", "clip.fan_crop")
-"""Further such settings, which decide which pixels are scored with ``evaluate.at=model``."""
-_PAIRS = {"[": "]", "{": "}", "(": ")"}
+_FIXED_SECTIONS = ("dataset", "split", "evaluate")
+_EVALUATION_KEYS = ("metrics", "outputs", "evaluate.at", "evaluate.prompt", "dataset.*", "split.*")
+"""Patterns of keys whose resolved value must be the same at every point. A preset may set them indirectly."""
+_MODEL_INPUT_KEYS = ("clip.size", "clip.fan_crop")
+"""Further such keys if ``evaluate.at=model``, since they then determine which pixels are scored."""
+_CLOSING_BRACKETS = {"[": "]", "{": "}", "(": ")"}
 
 
 @dataclass(frozen=True)
-class Point:
-    """One combination of values.
+class GridPoint:
+    """One combination of hyperparameter values.
 
     Attributes:
         name: usable as a folder name; empty without a grid.
-        words: ``key=value``, for the settings that differ.
+        words: the ``key=value`` overrides of the settings that are searched over.
     """
 
     name: str
@@ -48,7 +48,7 @@ class Point:
 
 @dataclass(frozen=True)
 class PointScore:
-    """A point's first metric on the validation cases: that ``of_folds``, and their mean, ``validation``."""
+    """The headline metric of a grid point on the validation cases: per fold (``of_folds``), and its mean."""
 
     name: str
     settings: tuple[str, ...]
@@ -58,7 +58,7 @@ class PointScore:
     validation: float
 
 
-def points_of(settings: Sequence[str]) -> tuple[list[str], list[Point]]:
+def points_of(settings: Sequence[str]) -> tuple[list[str], list[GridPoint]]:
     """Return the settings common to all points, and the points of the grid; without a grid, a single point.
 
     Commas outside brackets and quotes separate several values: ``[64,64]`` is one, ``[64,64],[96,96]`` are two.
@@ -67,63 +67,66 @@ def points_of(settings: Sequence[str]) -> tuple[list[str], list[Point]]:
         ConfigError: a duplicate value, an empty one, or a key that must be the same everywhere; too many points.
     """
     axes: dict[str, list[str]] = {}
-    same = []
-    for word in settings:
-        key, _, text = word.partition("=")
+    shared = []
+    for override in settings:
+        key, _, text = override.partition("=")
         values = split_values(text)
         if len(values) == 1:
-            same.append(word)
+            shared.append(override)
             continue
         section = key.split(".")[0]
-        reason = FIXED.get(key) or (FIXED[section] if section in _SECTIONS else "")
+        reason = FIXED_KEYS.get(key) or (FIXED_KEYS[section] if section in _FIXED_SECTIONS else "")
         if reason:
-            raise ConfigError(f"{word!r} cannot be searched over: {reason}. Give {key} one value, a list in brackets.")
+            raise ConfigError(
+                f"{override!r} cannot be searched over: {reason}. Give {key} one value, a list in brackets."
+            )
         if "" in values or len(set(values)) < len(values):
-            raise ConfigError(f"{word!r}: the values to search over must be different, and none empty.")
+            raise ConfigError(f"{override!r}: the values to search over must be different, and none empty.")
         if key in axes:
             raise ConfigError(f"{key} is given twice; give all its values at once, separated by commas.")
         axes[key] = values
     if not axes:
-        return same, [Point("", ())]
-    if (count := math.prod(map(len, axes.values()))) > GRID_POINTS:
-        raise ConfigError(f"The grid has {count:,} points; the limit is {GRID_POINTS:,}. Give fewer values.")
-    points = [tuple(zip(axes, chosen, strict=True)) for chosen in itertools.product(*axes.values())]
-    names = safe_names(["_".join(f"{_short(key, axes)}={value}" for key, value in pairs) for pairs in points])
-    words = [tuple(f"{key}={value}" for key, value in pairs) for pairs in points]
-    return same, list(map(Point, names, words, strict=True))
+        return shared, [GridPoint("", ())]
+    num_points = math.prod(map(len, axes.values()))
+    if num_points > GRID_POINTS:
+        raise ConfigError(f"The grid has {num_points:,} points; the limit is {GRID_POINTS:,}. Give fewer values.")
+    points = [tuple(zip(axes, combination, strict=True)) for combination in itertools.product(*axes.values())]
+    names = safe_names(["_".join(f"{_shorten_key(key, axes)}={value}" for key, value in pairs) for pairs in points])
+    overrides = [tuple(f"{key}={value}" for key, value in pairs) for pairs in points]
+    return shared, list(map(GridPoint, names, overrides, strict=True))
 
 
-def check_alike(points: Sequence[Point], composed: Sequence[ResolvedConfig]) -> None:
-    """Refuse points that would be scored differently: their values could not be compared.
+def check_points_comparable(points: Sequence[GridPoint], configs: Sequence[ResolvedConfig]) -> None:
+    """Check that all grid points are evaluated in the same way, so that their scores are comparable.
 
     Args:
-        points: of the grid.
-        composed: the settings of each.
+        points: the points of the grid.
+        configs: the resolved config of each point.
 
     Raises:
         ConfigError: naming two points and the setting.
     """
-    settings = [each.settings for each in composed]
+    settings = [resolved.settings for resolved in configs]
     first = settings[0]
-    patterns = [*_ALIKE, *(_SEEN if first["evaluate.at"] == "model" else ())]
+    patterns = [*_EVALUATION_KEYS, *(_MODEL_INPUT_KEYS if first["evaluate.at"] == "model" else ())]
     for point, other in zip(points[1:], settings[1:], strict=True):
         for key in sorted({*first, *other}):
             if first.get(key) != other.get(key) and any(fnmatch.fnmatchcase(key, pattern) for pattern in patterns):
-                pixels = " (evaluate.at=model scores the pixels the model sees)" if key in _SEEN else ""
+                hint = " (evaluate.at=model scores the pixels the model sees)" if key in _MODEL_INPUT_KEYS else ""
                 raise ConfigError(
                     f"The points {points[0].name} and {point.name} cannot be compared: {key} is {first.get(key)} in "
-                    f"one and {other.get(key)} in the other{pixels}. Give {key} one value for all."
+                    f"one and {other.get(key)} in the other{hint}. Give {key} one value for all."
                 )
 
 
-def score_point(point: Point, folds: Sequence[FinishedRun]) -> PointScore:
+def score_point(point: GridPoint, folds: Sequence[FinishedRun]) -> PointScore:
     """Return the result of a point on the validation cases of its folds."""
     metric, is_higher_better = next(iter(folds[0].metrics.items()))
     scores = tuple(run.best_validation for run in folds)
     return PointScore(point.name, point.words, metric, is_higher_better, scores, statistics.fmean(scores))
 
 
-def choose_point(scores: Mapping[Point, PointScore]) -> Point:
+def choose_point(scores: Mapping[GridPoint, PointScore]) -> GridPoint:
     """Return the point with the best mean over folds; the first of equal ones.
 
     Raises:
@@ -142,7 +145,7 @@ def choose_point(scores: Mapping[Point, PointScore]) -> Point:
 
 def split_values(text: str) -> list[str]:
     """Split a value at commas outside brackets and quotes."""
-    parts = [""]
+    values = [""]
     closing = list[str]()
     quote = ""
     for character in text:
@@ -150,18 +153,18 @@ def split_values(text: str) -> list[str]:
             quote = "" if character == quote else quote
         elif character in "'\"":
             quote = character
-        elif character in _PAIRS:
-            closing.append(_PAIRS[character])
+        elif character in _CLOSING_BRACKETS:
+            closing.append(_CLOSING_BRACKETS[character])
         elif closing and character == closing[-1]:
             closing.pop()
         if character == "," and not closing and not quote:
-            parts.append("")
+            values.append("")
         else:
-            parts[-1] += character
-    return [part.strip() for part in parts]
+            values[-1] += character
+    return [value.strip() for value in values]
 
 
-def _short(key: str, keys: Iterable[str]) -> str:
-    """Return the last word of a key, or the whole key if that word is ambiguous."""
+def _shorten_key(key: str, keys: Iterable[str]) -> str:
+    """Return the last component of a dotted key, or the whole key if that would be ambiguous among ``keys``."""
     last = key.rpartition(".")[2]
     return last if sum(other.rpartition(".")[2] == last for other in keys) == 1 else key

@@ -1,4 +1,4 @@
-"""Join the folds of a cross-validation into one run, which is then scored, or compared, like any other."""
+"""Merge the folds of a cross-validation into one run, which can be scored and compared like any other run."""
 
 import functools
 import re
@@ -55,7 +55,7 @@ def join_folds(folds: Sequence[FinishedRun], out: Path) -> JoinedFolds:
     """
     first = folds[0]
     outputs = tuple(map(_average_output, zip(*(run.info.outputs for run in folds), strict=True)))
-    rows = {name: {"fold": str(number), **row} for number, run in enumerate(folds) for name, row in run.rows.items()}
+    rows = {case_id: {"fold": str(fold), **row} for fold, run in enumerate(folds) for case_id, row in run.rows.items()}
     for case_id, scores in _score_at_one_threshold(folds).items():
         rows[case_id] |= {name: "" if np.isnan(score) else repr(score) for name, score in scores.items()}
     info = replace(first.info, outputs=outputs)
@@ -63,28 +63,28 @@ def join_folds(folds: Sequence[FinishedRun], out: Path) -> JoinedFolds:
 
 
 def _join_records(folds: Sequence[FinishedRun]) -> Mapping[str, Any]:
-    """Return the record of the first fold, with what all folds say of their published method."""
+    """Return the record of the first fold, with the deviations from the published method of all folds merged."""
     record = folds[0].record
     methods = [run.record.get("method", {}) for run in folds]
-    if not all("epochs" in each for each in methods):
+    if not all("epochs" in fold_method for fold_method in methods):
         return record
-    method = methods[0] | {"epochs": [epochs for each in methods for epochs in each["epochs"]]}
+    method = methods[0] | {"epochs": [epochs for fold_method in methods for epochs in fold_method["epochs"]]}
     for key in ("differences", "without_origins"):
-        method[key] = _join_differences([each.get(key, ()) for each in methods])
+        method[key] = _join_differences([fold_method.get(key, ()) for fold_method in methods])
     return {**record, "method": method, "model": record["model"] | {"variant": summarise_method(method)}}
 
 
-def _join_differences(of_folds: Sequence[Sequence[str]]) -> list[str]:
-    """Return each difference once. If a fold lacks it, or has other numbers in it, name the folds."""
-    alike: dict[str, dict[int, str]] = {}
-    for fold, differences in enumerate(of_folds):
+def _join_differences(differences_by_fold: Sequence[Sequence[str]]) -> list[str]:
+    """Return each deviation from the method once. If folds lack it, or have other numbers in it, name the folds."""
+    texts_by_pattern: dict[str, dict[int, str]] = {}
+    for fold, differences in enumerate(differences_by_fold):
         for difference in differences:
-            is_common = all(difference in others for others in of_folds)
+            is_common = all(difference in others for others in differences_by_fold)
             pattern = difference if is_common else re.sub(r"[\d.]+|s\b", "", difference)  # without numbers and plurals
-            alike.setdefault(pattern, {})[fold] = difference
+            texts_by_pattern.setdefault(pattern, {})[fold] = difference
     return [
-        pattern if pattern in texts.values() and len(texts) == len(of_folds) else _name_folds(texts)
-        for pattern, texts in alike.items()
+        pattern if pattern in texts.values() and len(texts) == len(differences_by_fold) else _name_folds(texts)
+        for pattern, texts in texts_by_pattern.items()
     ]
 
 
@@ -93,9 +93,9 @@ def _name_folds(texts: Mapping[int, str]) -> str:
 
 
 def read_run_or_folds(directory: Path) -> FinishedRun:
-    """Read a finished run or cross-validation. Of a grid, the chosen point counts, and a final model never does.
+    """Read a finished run or cross-validation. For a grid search, read the chosen point; never the final model.
 
-    The record of a cross-validation has the pooled results, the mean baselines and the flaws of all its folds.
+    The record of a cross-validation has the pooled results, the mean baselines and the warnings of all its folds.
 
     Raises:
         MedvidError: it is neither, has not finished, or is damaged.
@@ -114,7 +114,7 @@ def read_run_or_folds(directory: Path) -> FinishedRun:
 
 
 def replace_folds(joined: JoinedFolds, folds: Sequence[FinishedRun]) -> JoinedFolds:
-    """Return what `read_run_or_folds` has given, with folds that have been scored again."""
+    """Return a cross-validation from `read_run_or_folds` with re-evaluated folds, and new pooled results."""
     pooled = join_folds(folds, joined.directory)
     metrics = common_metrics([pooled, *folds])
     values = Scores(cases_of([pooled], metrics), metrics, pooled.metrics, RESAMPLES).estimate_values()
@@ -124,19 +124,24 @@ def replace_folds(joined: JoinedFolds, folds: Sequence[FinishedRun]) -> JoinedFo
 def _join_with_results(folds: Sequence[FinishedRun], directory: Path, results: Mapping[str, float]) -> JoinedFolds:
     joined = join_folds(folds, directory)
     baselines = [read_baselines(run.record) for run in folds]
-    common = [name for name in baselines[0] if all(name in each for each in baselines)]
+    common = [name for name in baselines[0] if all(name in fold_baselines for fold_baselines in baselines)]
     record: dict[str, Any] = {
         **joined.record,
         "results": results,
-        "baselines": {name: average_rows(name, [each[name] for each in baselines]).numbers for name in common},
+        "baselines": {
+            name: average_rows(name, [fold_baselines[name] for fold_baselines in baselines]).numbers for name in common
+        },
         "flaws": {flaw: notes for run in folds for flaw, notes in read_flaws(run.record).items()},
     }
-    record["flaws"].pop(Flaw.UNTESTED_CLASSES, None)  # what one fold lacks, another tests
+    record["flaws"].pop(Flaw.UNTESTED_CLASSES, None)  # a class that one fold lacks is tested in another
     return replace(joined, record=record)
 
 
 def _average_output(outputs: Sequence[OutputSpec]) -> OutputSpec:
-    """Return an output centred on the mean over folds of the training cases' centre: metrics ask what is low."""
+    """Return an output whose centre and scale, which each fold takes from its training cases, are means over folds.
+
+    Some metrics need the centre to decide which values count as low.
+    """
     center = tuple(map(statistics.fmean, zip(*(output.center for output in outputs), strict=True)))
     scale = tuple(map(statistics.fmean, zip(*(output.scale for output in outputs), strict=True)))
     return replace(outputs[0], center=center, scale=scale)
@@ -145,9 +150,11 @@ def _average_output(outputs: Sequence[OutputSpec]) -> OutputSpec:
 def _score_at_one_threshold(folds: Sequence[FinishedRun]) -> dict[str, dict[str, float]]:
     """Return each case's `BestOfCurve` metrics at the threshold that is best for the cases of all folds."""
     metrics = {metric.name: metric for metric in common_metrics(folds) if isinstance(metric, BestOfCurve)}
+    if not metrics:
+        return {}
     scores = {}
     curves = []
-    for run in folds if metrics else ():
+    for run in folds:
         stored = read_curves(run.tables.path)
         for case_id, row in run.rows.items():
             if case_id not in stored:
@@ -159,13 +166,17 @@ def _score_at_one_threshold(folds: Sequence[FinishedRun]) -> dict[str, dict[str,
 
 
 def read_curves(directory: Path) -> dict[str, dict[str, Floats]]:
-    """Return the curves in ``curves.csv`` for each case, by name, [N] each. DataError: it is missing or damaged."""
+    """Return the curves in ``curves.csv``, each of shape [N], by case id and name.
+
+    Raises:
+        DataError: the file is missing or damaged.
+    """
     run = StoredRun(directory)
-    found: dict[str, dict[str, Floats]] = {}
+    curves: dict[str, dict[str, Floats]] = {}
     try:
         for line in run.table(run.CURVES):
             values = [float(cell) for name, cell in line.items() if name not in ("case_id", "curve") and cell]
-            found.setdefault(line["case_id"], {})[line["curve"]] = np.array(values)
+            curves.setdefault(line["case_id"], {})[line["curve"]] = np.array(values)
     except (KeyError, TypeError, ValueError) as error:
         raise DataError(f"{run / run.CURVES} is damaged: {error}. {run.how_to_rescore}") from error
-    return found
+    return curves

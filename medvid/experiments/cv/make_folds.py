@@ -1,7 +1,7 @@
-"""Make the folds of a cross-validation: whole patients, balanced in content.
+"""Stratified group k-fold splitting: the folds have similar labels, and no patient is in two of them.
 
-The division follows scikit-learn's ``StratifiedGroupKFold``: groups are assigned one by one, those with the most uneven
-labels first, each to the fold that makes the labels most even over the folds.
+The algorithm is that of scikit-learn's ``StratifiedGroupKFold``: groups are assigned one by one, those with the most
+uneven labels first, each to the fold that makes the labels most even over the folds.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -20,11 +20,13 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.specs import OutputSpec
 
-_DRAW = "Draw or correct a frame in more videos, or score model-labelled masks too (evaluate.model_labelled=true)."
+_ANNOTATION_ADVICE = (
+    "Draw or correct a frame in more videos, or score model-labelled masks too (evaluate.model_labelled=true)."
+)
 
 
 def stratified_folds(
-    groups: npt.ArrayLike, labels: npt.ArrayLike, folds: int, seed: int | None = None, weights: Floats | None = None
+    groups: npt.ArrayLike, labels: npt.ArrayLike, num_folds: int, seed: int | None = None, weights: Floats | None = None
 ) -> Integers:
     """Return the fold of each row [N]: no group in two folds, labels spread evenly.
 
@@ -34,137 +36,157 @@ def stratified_folds(
     Args:
         groups: group of each row.
         labels: label of each row.
-        folds: number of folds.
-        seed: shuffles the groups first, which decides between equal ones; None: they keep their order.
+        num_folds: number of folds.
+        seed: shuffles the groups first, which breaks ties; with None they keep their order.
         weights: weight of each row, [N].
     """
-    names, of_group = np.unique(np.asarray(groups), return_inverse=True)
-    classes, of_label = np.unique(np.asarray(labels), return_inverse=True)
-    counts = np.zeros((len(names), len(classes)))
-    np.add.at(counts, (of_group, of_label), 1.0 if weights is None else weights)
-    order = np.arange(len(names))
+    group_names, group_indices = np.unique(np.asarray(groups), return_inverse=True)
+    classes, class_indices = np.unique(np.asarray(labels), return_inverse=True)
+    group_counts = np.zeros((len(group_names), len(classes)))
+    np.add.at(group_counts, (group_indices, class_indices), 1.0 if weights is None else weights)
+    order = np.arange(len(group_names))
     if seed is not None:
         np.random.RandomState(seed).shuffle(order)
-    order = order[np.argsort(-np.std(counts[order], axis=1), kind="stable")]
-    total = counts.sum(0)
-    filled = np.zeros((folds, len(classes)))
-    chosen = np.zeros(len(names), np.int64)
+    order = order[np.argsort(-np.std(group_counts[order], axis=1), kind="stable")]
+    class_totals = group_counts.sum(0)
+    fold_counts = np.zeros((num_folds, len(classes)))
+    fold_of_group = np.zeros(len(group_names), np.int64)
     for group in order:
-        spreads = []
-        sizes = filled.sum(1)
-        for fold in range(folds):
-            filled[fold] += counts[group]
-            spreads.append(float(np.mean(np.std(filled / total, axis=0))))
-            filled[fold] -= counts[group]
+        spreads = []  # for each candidate fold: how much the class fractions would vary over the folds
+        sizes = fold_counts.sum(1)
+        for fold in range(num_folds):
+            fold_counts[fold] += group_counts[group]
+            spreads.append(float(np.mean(np.std(fold_counts / class_totals, axis=0))))
+            fold_counts[fold] -= group_counts[group]
         best = 0
-        for fold in range(1, folds):
-            smaller = np.isclose(spreads[fold], spreads[best]) and sizes[fold] < sizes[best]
-            best = fold if spreads[fold] < spreads[best] or smaller else best
-        filled[best] += counts[group]
-        chosen[group] = best
-    return chosen[of_group]
+        for fold in range(1, num_folds):
+            wins_tie = np.isclose(spreads[fold], spreads[best]) and sizes[fold] < sizes[best]
+            if spreads[fold] < spreads[best] or wins_tie:
+                best = fold
+        fold_counts[best] += group_counts[group]
+        fold_of_group[group] = best
+    return fold_of_group[group_indices]
 
 
 def make_folds(
     cases: Sequence[Case],
     outputs: Sequence[OutputSpec],
     contents: Sequence[Content],
-    count: int,
+    num_folds: int,
     config: SplitConfig,
     model_labelled: bool = False,
-    learnt: Collection[str] = (),
+    seen_ids: Collection[str] = (),
 ) -> Folds:
     """Divide cases into folds, and take the validation cases of each from the other folds.
 
-    ``config.attempts`` shuffles are tried, with seeds from ``config.seed`` on. Among those in which the fewest folds
-    train, then test, without a class, the most even is chosen (`imbalance`); with 0 attempts, groups are not
-    shuffled. Validation cases are drawn as in `PatientPool.draw_part`.
+    ``config.attempts`` shuffles are tried, with seeds from ``config.seed`` on; with 0 attempts, groups are not
+    shuffled. The best has the fewest classes missing from training splits, then from test splits, and then the lowest
+    `imbalance`. Validation cases are sampled as in `PatientPool.draw_part`.
 
     Args:
         cases: the cases to divide.
         outputs: the outputs to predict.
         contents: contents of each case, see `Content.of`.
-        count: number of folds.
+        num_folds: number of folds.
         config: seed, fraction of validation groups, grouping, attempts.
-        model_labelled: whether such masks are scored. If not, every fold trains on the groups that have nothing else.
-        learnt: ids of the cases whose patients the initial weights have learnt from. Every fold trains on them. If
-            fewer other patients than folds are left, ``split.keep_shared`` lets them be tested.
+        model_labelled: whether masks made by a model (pseudo-labels) are scored. If not, groups that have only such
+            masks are used for training in every fold.
+        seen_ids: ids of the cases on whose patients the initial weights were trained. Every fold trains on them. If
+            fewer other patients than folds remain, ``split.keep_shared`` allows them to be tested.
 
     Raises:
-        ConfigError: fewer than two folds. DataError: fewer groups than folds.
+        ConfigError: fewer than two folds.
+        DataError: fewer groups than folds.
     """
-    if count < 2:
-        raise ConfigError(f"--folds {count} cannot be used: it must be at least 2.")
-    staying = PatientPool.training_only(cases, config) & (not model_labelled)
-    unfit = staying | np.array([case.case_id in learnt for case in cases], bool)
-    if learnt and len(set(compress(groups_of(cases, config), ~unfit))) >= count:
-        staying = unfit
-    elif learnt and not config.allows_shared:
+    if num_folds < 2:
+        raise ConfigError(f"--folds {num_folds} cannot be used: it must be at least 2.")
+    is_training_only = PatientPool.training_only(cases, config) & (not model_labelled)
+    is_untestable = is_training_only | np.array([case.case_id in seen_ids for case in cases], bool)
+    if seen_ids and len(set(compress(groups_of(cases, config), ~is_untestable))) >= num_folds:
+        is_training_only = is_untestable
+    elif seen_ids and not config.allows_shared:
         raise DataError(
-            f"Fewer than {count} patients can be tested: --weights, or the model that made the masks, has learnt from "
-            "the others. Add new patients, choose fewer --folds, or test on all anyway (split.keep_shared=true), which "
-            "makes the result optimistic."
+            f"Fewer than {num_folds} patients can be tested: --weights, or the model that made the masks, has learnt "
+            "from the others. Add new patients, choose fewer --folds, or test on all anyway (split.keep_shared=true), "
+            "which makes the result optimistic."
         )
-    training_only = tuple(case.case_id for case in compress(cases, staying))
-    cases = list(compress(cases, ~staying))
-    contents = list(compress(contents, ~staying))
+    training_only = tuple(case.case_id for case in compress(cases, is_training_only))
+    cases = list(compress(cases, ~is_training_only))
+    contents = list(compress(contents, ~is_training_only))
     if not cases and training_only:
-        raise DataError(f"Only cases that are held out have drawn masks. {_DRAW}")
+        raise DataError(f"Only cases that are held out have drawn masks. {_ANNOTATION_ADVICE}")
     pool = PatientPool.of(cases, outputs, contents, config)
-    require_groups(pool.groups, count, config, _DRAW if training_only else "")
-    seeds: list[int | None] = [config.seed + number for number in range(config.attempts)]
-    tried = [stratified_folds(pool.groups, pool.labels, count, seed, pool.weights) for seed in seeds or [None]]
-    fold = min(tried, key=lambda fold: (*_lacking(fold, pool.holds), pool.imbalance(fold)))
+    require_groups(pool.groups, num_folds, config, _ANNOTATION_ADVICE if training_only else "")
+    seeds: list[int | None] = [config.seed + attempt for attempt in range(config.attempts)]
+    candidates = [stratified_folds(pool.groups, pool.labels, num_folds, seed, pool.weights) for seed in seeds or [None]]
+    assignment = min(
+        candidates, key=lambda candidate: (*_count_missing_classes(candidate, pool.holds), pool.imbalance(candidate))
+    )
     ids = np.array([case.case_id for case in cases])
-    tested = [fold == number for number in range(count)]
+    test_masks = [assignment == fold for fold in range(num_folds)]
     return Folds(
-        test=tuple(tuple(ids[is_tested].tolist()) for is_tested in tested),
-        val=draw_validation_ids(pool, cases, tested),
-        made_with={"folds": count, **made_with(config)},
-        imbalance=pool.imbalance(fold),
+        test=tuple(tuple(ids[is_tested].tolist()) for is_tested in test_masks),
+        val=draw_validation_ids(pool, cases, test_masks),
+        made_with={"folds": num_folds, **get_fold_settings(config)},
+        imbalance=pool.imbalance(assignment),
         training_only=training_only,
     )
 
 
-def made_with(config: SplitConfig) -> dict[str, Any]:
+def get_fold_settings(config: SplitConfig) -> dict[str, Any]:
     """Return the settings that determine folds."""
     return {key: getattr(config, key) for key in ("val", "seed", "group", "stratify", "attempts")}
 
 
-def _lacking(fold: Integers, holds: Bools) -> tuple[int, int]:
-    """Return the number of classes missing in training and in test, summed over folds."""
-    numbers = np.unique(fold)
-    train = sum(int((~holds[fold != number].any(0)).sum()) for number in numbers)
-    return train, sum(int((~holds[fold == number].any(0)).sum()) for number in numbers)
+def _count_missing_classes(assignment: Integers, has_class: Bools) -> tuple[int, int]:
+    """Return the numbers of classes missing from the training splits and from the test splits, summed over folds.
+
+    Args:
+        assignment: the fold of each case, [N].
+        has_class: whether a case contains a class, [N,K].
+    """
+    missing_from_train = 0
+    missing_from_test = 0
+    for fold in np.unique(assignment):
+        missing_from_train += int((~has_class[assignment != fold].any(0)).sum())
+        missing_from_test += int((~has_class[assignment == fold].any(0)).sum())
+    return missing_from_train, missing_from_test
 
 
 def check_classes(
-    folds: Folds, contents: Mapping[str, Content], where: str, exempt: frozenset[str] = frozenset()
+    folds: Folds, contents: Mapping[str, Content], source: str, exempt: frozenset[str] = frozenset()
 ) -> None:
-    """Refuse a fold that would train without a class that is in the data, except for exempt classes.
+    """Check that the training split of every fold has every class of the data, except the ``exempt`` ones.
 
     Raises:
         DataError: naming fold and class.
     """
-    for number, missing in lacking(folds, contents, "train").items():
+    for fold, missing in lacking(folds, contents, "train").items():
         if exempt.issuperset(missing):
             continue
         label = next(name for name in missing if name not in exempt)
         held_out = set(folds.held_out)
-        holders = [name for name, content in contents.items() if label in content.classes and name not in held_out]
-        move = "Move those of one patient to another fold or out of 'val', or add" if len(holders) > 1 else "Add"
+        cases_with_class = [
+            name for name, content in contents.items() if label in content.classes and name not in held_out
+        ]
+        advice = (
+            "Move those of one patient to another fold or out of 'val', or add" if len(cases_with_class) > 1 else "Add"
+        )
         raise DataError(
-            f"{where}: no training case of fold {number} holds {label} (cases that do: "
-            f"{few(holders)}). {move} patients who have it, or leave the class out."
+            f"{source}: no training case of fold {fold} holds {label} (cases that do: "
+            f"{few(cases_with_class)}). {advice} patients who have it, or leave the class out."
         )
 
 
-def lacking(folds: Folds, contents: Mapping[str, Content], part: str) -> dict[int, list[str]]:
-    """Return, by fold, the classes in the data that a part lacks; only folds that lack any."""
+def lacking(folds: Folds, contents: Mapping[str, Content], split: str) -> dict[int, list[str]]:
+    """Return, for each fold whose ``split`` lacks classes of the data, the names of these classes."""
 
-    def classes(names: Iterable[str]) -> frozenset[str]:
-        return frozenset[str]().union(*(contents[name].classes for name in names if name in contents))
+    def collect_classes(case_ids: Iterable[str]) -> frozenset[str]:
+        return frozenset[str]().union(*(contents[case_id].classes for case_id in case_ids if case_id in contents))
 
-    everything = classes(name for names in folds.test for name in names)
-    found = {number: sorted(everything - classes(folds.ids(number)[part])) for number in range(len(folds.test))}
-    return {number: missing for number, missing in found.items() if missing}
+    all_classes = collect_classes(case_id for test_ids in folds.test for case_id in test_ids)
+    missing_by_fold = {}
+    for fold in range(len(folds.test)):
+        if missing := sorted(all_classes - collect_classes(folds.ids(fold)[split])):
+            missing_by_fold[fold] = missing
+    return missing_by_fold

@@ -1,4 +1,4 @@
-"""What the reader of a cross-validation should know. What holds for several folds is said once."""
+"""The warnings and notes in the report of a cross-validation. A note that applies to several folds appears once."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from medvid.evaluation.alarms import own_alarms
 from medvid.evaluation.analysis.contrast import Metrics
 from medvid.evaluation.analysis.finished import FinishedRun, describe_flaws
-from medvid.experiments.cv.folds import Divided
+from medvid.experiments.cv.folds import FoldedData
 from medvid.experiments.cv.make_folds import lacking
-from medvid.experiments.showing import say_once
+from medvid.experiments.showing import merge_row_notes
 from medvid.formatting import as_float
 from medvid.runs.cautions import POSITION_CAUTION
 from medvid.runs.flaws import Flaw, read_flaws
@@ -16,38 +16,44 @@ from medvid_core.remarks import Remark, make_remarks
 from medvid_core.tasks import task_of
 
 _LEAKS = (Flaw.STRADDLING, Flaw.LEARNT_BEFORE, Flaw.MODEL_LABELLED)
+"""The kinds of data leakage that a run may have recorded."""
 
 
 def list_notes(
-    runs: Sequence[FinishedRun], divided: Divided, metrics: Metrics, left_out: Mapping[str, str] | None
+    runs: Sequence[FinishedRun], cv_data: FoldedData, metrics: Metrics, excluded_outputs: Mapping[str, str] | None
 ) -> list[Remark]:
-    """Return the remarks on the pooled folds. Those that the runs have made before are only notes.
+    """Return the warnings and notes on the pooled folds. Notes that all runs logged at their start are included.
 
     Args:
-        runs: of the folds, in their order.
-        divided: all folds.
-        metrics: that are pooled.
-        left_out: why some outputs have no result for each patient; None if every patient has one case.
+        runs: the runs of the folds, in their order.
+        cv_data: the data set with all its folds.
+        metrics: the metrics that are pooled.
+        excluded_outputs: why some outputs have no result per patient; None if every patient has one case.
     """
     folds = {f"Fold {number}": run for number, run in enumerate(runs)}
-    cautions = [POSITION_CAUTION] if any(run.info.depends_on_position for run in runs) else []
-    cautions += describe_flaws(runs, _LEAKS)
-    cautions += say_once({name: _list_cautions(run, metrics) for name, run in folds.items()}, "All folds")
+    warnings = [POSITION_CAUTION] if any(run.info.depends_on_position for run in runs) else []
+    warnings += describe_flaws(runs, _LEAKS)
+    warnings += merge_row_notes({name: _list_fold_warnings(run, metrics) for name, run in folds.items()}, "All folds")
     if any(task_of(output).alarms for output in runs[0].info.outputs):
-        cautions.append(
+        warnings.append(
             "Anomaly scores of different models differ in scale: pooled AUROC may be too low, see those of the folds."
         )
 
-    notes = [*_describe_untested(runs, divided), *_list_common_notes(runs)]
-    if left_out is None:
+    notes = [*_describe_untested(runs, cv_data), *_list_common_notes(runs)]
+    if excluded_outputs is None:
         notes.append("Every patient has one case, as far as is known: results per case and per patient are the same.")
-    notes += [f"{name} has no result per patient: {reason}." for name, reason in (left_out or {}).items()]
-    absent = lacking(divided.folds, divided.contents, "test")
-    of_folds = {name: _list_fold_notes(run, absent.get(number, [])) for number, (name, run) in enumerate(folds.items())}
-    return [*make_remarks("caution", cautions), *make_remarks("note", [*notes, *say_once(of_folds, "All folds")])]
+    notes += [f"{name} has no result per patient: {reason}." for name, reason in (excluded_outputs or {}).items()]
+    missing_classes = lacking(cv_data.folds, cv_data.contents, "test")
+    fold_notes = {
+        name: _list_fold_notes(run, missing_classes.get(fold, [])) for fold, (name, run) in enumerate(folds.items())
+    }
+    return [
+        *make_remarks("caution", warnings),
+        *make_remarks("note", [*notes, *merge_row_notes(fold_notes, "All folds")]),
+    ]
 
 
-def _list_cautions(run: FinishedRun, metrics: Metrics) -> Iterator[str]:
+def _list_fold_warnings(run: FinishedRun, metrics: Metrics) -> Iterator[str]:
     if remark := own_alarms(metrics, run.info.outputs, run.record.get("alarm_thresholds") or {}, "test"):
         yield remark
     if as_float((run.record.get("results") or {}).get("events-found")) < 0.5:
@@ -63,9 +69,9 @@ def _list_fold_notes(run: FinishedRun, absent_classes: Sequence[str]) -> Iterato
         yield "validation cases chose no checkpoint; no evaluation was better than another"
 
 
-def _describe_untested(runs: Sequence[FinishedRun], divided: Divided) -> Iterator[str]:
-    """Say which cases have no part in the result."""
-    folds = divided.folds
+def _describe_untested(runs: Sequence[FinishedRun], cv_data: FoldedData) -> Iterator[str]:
+    """Yield notes on the cases that do not contribute to the result."""
+    folds = cv_data.folds
     if len(runs) < len(folds.test):
         yield f"{len(runs)} of {len(folds.test)} folds were trained: the cases of the others have no result."
     if folds.held_out:
@@ -76,16 +82,20 @@ def _describe_untested(runs: Sequence[FinishedRun], divided: Divided) -> Iterato
             "patients: all folds train on them, none tests them."
         )
     if skipped := {name: str(reason) for run in runs for name, reason in (run.data.get("skipped") or {}).items()}:
-        lost = Counter(label for name in skipped for label in divided.lost.get(name, ()))
-        classes = f" ({', '.join(f'{count} × {label}' for label, count in sorted(lost.items()))})" if lost else ""
+        skipped_counts = Counter(label for name in skipped for label in cv_data.skipped_classes.get(name, ()))
+        classes = (
+            f" ({', '.join(f'{count} × {label}' for label, count in sorted(skipped_counts.items()))})"
+            if skipped_counts
+            else ""
+        )
         name, reason = next(iter(skipped.items()))
         yield f"{len(skipped)} case(s) are left out{classes}: they cannot be used, e.g. {name!r}: {reason.rstrip('.')}."
-    if studies := sum((run.record.get("studies") or {}).get("studies", 0) for run in runs):
-        yield f"{sum(len(run.rows) for run in runs)} of {studies} studies were answered and scored."
+    if num_studies := sum((run.record.get("studies") or {}).get("studies", 0) for run in runs):
+        yield f"{sum(len(run.rows) for run in runs)} of {num_studies} studies were answered and scored."
 
 
 def _list_common_notes(runs: Sequence[FinishedRun]) -> list[str]:
-    """Return what every run has noted at its start, except the flaws that have remarks of their own here."""
+    """Return the notes that all runs logged at their start, except those that this module reports separately."""
     flaws = read_flaws(runs[0].record)
     described = {note for flaw in (*_LEAKS, Flaw.SKIPPED_CASES) for note in flaws.get(flaw, ())}
     first, *others = [run.record.get("notes") or () for run in runs]

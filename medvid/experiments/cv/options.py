@@ -1,4 +1,4 @@
-"""What the user has asked of a cross-validation, and the weights and the plan that all its folds share."""
+"""The options of a cross-validation, its hyperparameter grid, and the plan and weights that all folds share."""
 
 import os
 from collections.abc import Callable, Sequence
@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.experiments.cv.folds import DEFAULT_FOLDS, find_fold_runs
-from medvid.experiments.cv.grid import Point, check_alike, points_of
+from medvid.experiments.cv.grid import GridPoint, check_points_comparable, points_of
 from medvid.experiments.train_many import check_resamples
 from medvid.settings.composition import compose_data
 from medvid.settings.parsing import read_config_file
@@ -47,66 +47,68 @@ class CvOptions:
 
 
 @dataclass(frozen=True)
-class Search:
-    """The settings to cross-validate.
+class GridSearch:
+    """The hyperparameter grid to cross-validate. Without a search, it has a single point.
 
     Attributes:
-        compose_with: returns the settings that all points share, with further ``key=value`` words.
-        points: of the grid; a single one if no setting has several values.
-        settled: the weights and the plan.
-        further_metrics: those that other rows of a comparison have.
+        compose_with: resolves the settings that all points share, with further ``key=value`` overrides.
+        points: the combinations of hyperparameters.
+        plan_and_weights: the training plan and the initial weights.
+        extra_metrics: metrics that are added because other rows of a comparison have them.
     """
 
     compose_with: Callable[..., ResolvedConfig]
-    points: Sequence[Point]
-    settled: PlanAndWeights
-    further_metrics: Sequence[str] = ()
+    points: Sequence[GridPoint]
+    plan_and_weights: PlanAndWeights
+    extra_metrics: Sequence[str] = ()
 
-    def compose(self, point: Point, *words: str) -> ResolvedConfig:
-        """Return the configuration of a point, with further ``key=value`` words."""
-        return self.compose_with(*point.words, *words)
+    def compose(self, point: GridPoint, *overrides: str) -> ResolvedConfig:
+        """Return the config of a grid point, with further ``key=value`` overrides."""
+        return self.compose_with(*point.words, *overrides)
 
 
-def settle_search(request: TrainingRequest, options: CvOptions) -> Search:
-    """Find the points of the grid, and plan for the first of them, or as the folder was begun.
+def resolve_grid_search(request: TrainingRequest, options: CvOptions) -> GridSearch:
+    """Expand the grid, and make a training plan for its first point. If a fold has started, its plan is kept.
 
     Raises:
         ConfigError: settings that cannot be used, or points that cannot be compared.
     """
     request = _complete_request(request)
-    shared, points = points_of(request.settings)
+    shared_overrides, points = points_of(request.settings)
     if any("preset=auto" in point.words for point in points):
         raise ConfigError("preset=auto brings weights of its own, so it cannot be one of several. Run it by itself.")
-    words = [*shared, *points[0].words]
+    overrides = [*shared_overrides, *points[0].words]
     out = request.out
     if out is None and request.data:
-        model = replace(request, settings=words).model_spec
-        out = usual_folder(model.name, compose_data(registry(), request.data, words)[0].name)
-    begun = next((run.path for run in find_fold_runs(out)), None) if out else None
-    planner = Planner(replace(request, settings=words, out=out), begun, options.folds or DEFAULT_FOLDS)
-    settled = planner.settle(len(points) > 1)
+        model = replace(request, settings=overrides).model_spec
+        out = get_default_cv_folder(model.name, compose_data(registry(), request.data, overrides)[0].name)
+    started_run = next((run.path for run in find_fold_runs(out)), None) if out else None
+    planner = Planner(replace(request, settings=overrides, out=out), started_run, options.folds or DEFAULT_FOLDS)
+    plan_and_weights = planner.settle(len(points) > 1)
 
-    def compose_with(*further: str) -> ResolvedConfig:
-        return replace(request, settings=[*shared, *further]).compose(settled.listed, settled.plan)
+    def compose_with(*extra_overrides: str) -> ResolvedConfig:
+        return replace(request, settings=[*shared_overrides, *extra_overrides]).compose(
+            plan_and_weights.listed, plan_and_weights.plan
+        )
 
-    search = Search(compose_with, points, settled)
-    check_alike(points, [search.compose(point) for point in points])
+    search = GridSearch(compose_with, points, plan_and_weights)
+    check_points_comparable(points, [search.compose(point) for point in points])
     return search
 
 
-def usual_folder(model: str, dataset: str) -> Path:
-    """Return the folder of a cross-validation that names none."""
+def get_default_cv_folder(model: str, dataset: str) -> Path:
+    """Return the output folder of a cross-validation for which ``--out`` is not given."""
     return Path("runs") / f"cv-{model}-{dataset}"
 
 
 def _complete_request(request: TrainingRequest) -> TrainingRequest:
-    """Return a request with the model of its weights, and the layout in which its folds have begun to read the data."""
-    if not request.model and not _sets(request, "model=", "model.name="):
+    """Fill in the model from the initial weights, and the data set's layout from the folds that have started."""
+    if not request.model and not _has_override(request, "model=", "model.name="):
         request = replace(request, model=replace(request, settings=()).complete_from_weights().model)
-    names_data = request.data or request.config or _sets(request, "dataset")
+    names_data = request.data or request.config or _has_override(request, "dataset")
     if request.weights and not names_data and StoredRun(request.weights).is_run:
         raise ConfigError("cv does not take the data of the run in --weights, which has trained on them. Add --data.")
-    if request.out and request.data and not _sets(request, "dataset=", "dataset.name="):
+    if request.out and request.data and not _has_override(request, "dataset=", "dataset.name="):
         for fold in find_fold_runs(request.out)[:1]:
             stored = read_config_file(fold.config_file) if fold.config_file else {}
             if stored.get("dataset.root") == os.path.realpath(request.data):
@@ -114,5 +116,5 @@ def _complete_request(request: TrainingRequest) -> TrainingRequest:
     return request
 
 
-def _sets(request: TrainingRequest, *beginnings: str) -> bool:
-    return any(word.startswith(beginnings) for word in request.settings)
+def _has_override(request: TrainingRequest, *prefixes: str) -> bool:
+    return any(override.startswith(prefixes) for override in request.settings)

@@ -1,4 +1,4 @@
-"""The files of a cross-validation, with its page, and its last lines on the console."""
+"""Write the results of a cross-validation as JSON, CSV, Markdown and HTML, and log their summary to the console."""
 
 from pathlib import Path
 
@@ -7,13 +7,13 @@ from markupsafe import Markup
 from medvid.evaluation.analysis.uncertainty import OF_CLASSES
 from medvid.experiments.cv import tables
 from medvid.experiments.cv.pooled import CrossValidation
-from medvid.experiments.showing import plot_intervals, say_cautions, say_table
+from medvid.experiments.showing import log_warnings, plot_intervals, say_table
 from medvid.formatting import metric_name, number
 from medvid.reports.measurements import write_measurements
-from medvid.reports.overview import MOST_ROWS
+from medvid.reports.overview import MAX_CLASS_ROWS
 from medvid.reports.predictions import write_confusion
 from medvid.reports.render.pages import render
-from medvid.reports.render.plots import ACCENT, INK, as_file
+from medvid.reports.render.plots import ACCENT, INK, make_standalone_svg
 from medvid.reports.render.tables import as_markdown
 from medvid.reports.result_tables import describe_cases, tabulate_overview
 from medvid.system.file_names import safe_names
@@ -28,83 +28,86 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import task_of
 
 
-def write_cv(found: CrossValidation) -> None:
+def write_cv(result: CrossValidation) -> None:
     """Write ``cv.json``, ``.csv``, ``.md`` and ``.html``, and the tables of cases, patients and confusions."""
-    out = found.joined.directory
-    write_rows(out / "cv.csv", tables.list_csv_lines(found))
-    write_rows(out / StoredRun.CASES, list(found.joined.rows.values()))
-    patients = found.patient_answers
-    if outputs := [output for output in found.outputs if patients and output.name in patients[0].predicted]:
-        write_rows(
-            out / "patients.csv", [{"group_id": each.group_id, **case_columns(each, outputs)} for each in patients]
-        )
-    write_measurements(out, found.measurements)
-    _write_confusions(found)
+    out = result.joined.directory
+    write_rows(out / "cv.csv", tables.list_csv_lines(result))
+    write_rows(out / StoredRun.CASES, list(result.joined.rows.values()))
+    patients = result.patient_predictions
+    outputs = [output for output in result.outputs if patients and output.name in patients[0].predicted]
+    if outputs:
+        patient_rows = [{"group_id": patient.group_id, **case_columns(patient, outputs)} for patient in patients]
+        write_rows(out / "patients.csv", patient_rows)
+    write_measurements(out, result.measurements)
+    _write_confusions(result)
 
-    joined = found.joined
-    title = f"{joined.model_name} on {joined.data_name}: {len(found.division.test)}-fold cross-validation"
-    weights = f"weights: {tables.name_weights(found)}"
-    notes = [*tables.list_warnings(found), *map(str, found.notes)]
-    results = tables.list_result_tables(found)
-    details = tables.list_detail_tables(found)
+    joined = result.joined
+    title = f"{joined.model_name} on {joined.data_name}: {len(result.division.test)}-fold cross-validation"
+    weights = f"weights: {tables.name_weights(result)}"
+    notes = [*tables.list_warnings(result), *map(str, result.notes)]
+    results = tables.list_result_tables(result)
+    details = tables.list_detail_tables(result)
     write_text(out / "cv.md", as_markdown(title, [weights, *notes], [*results, *details]))
-    together = [row for row in (found.pooled, found.per_patient) if row.values]
-    colours = [ACCENT] * len(found.folds.rows) + [INK] * len(together)
-    answers = list(joined.scored.values())
+    pooled_rows = [row for row in (result.pooled, result.per_patient) if row.values]
+    colours = [ACCENT] * len(result.folds.rows) + [INK] * len(pooled_rows)
+    predictions = list(joined.scored.values())
     page = render(
         "medvid/experiments/templates/cv.html",
-        found=found,
+        found=result,
         title=title,
-        cases=describe_cases(found),
+        cases=describe_cases(result),
         weights=weights,
         notes=notes,
         results=results,
         details=details,
-        intervals=plot_intervals(found, [*found.folds.rows, *together], colours),
-        predictions={output: Markup(task_of(output).pictures(output, answers)) for output in found.outputs},
-        runs=_list_runs(found),
+        intervals=plot_intervals(result, [*result.folds.rows, *pooled_rows], colours),
+        predictions={output: Markup(task_of(output).pictures(output, predictions)) for output in result.outputs},
+        runs=_list_runs(result),
     )
     write_text(out / "cv.html", page)
-    write_json(out / StoredRun.CV, tables.as_data(found))  # last: it marks the cross-validation as complete
+    write_json(out / StoredRun.CV, tables.serialise_cv(result))  # last: it marks the cross-validation as complete
 
 
-def _write_confusions(found: CrossValidation) -> None:
-    """Write each confusion matrix as counts, as shares of each true class, and as a picture of both."""
-    out = found.joined.directory
-    outputs = list(dict.fromkeys(confusion.output.name for confusion in found.confusions))
+def _write_confusions(result: CrossValidation) -> None:
+    """Write each confusion matrix as counts, normalised by true class, and as an SVG plot of both."""
+    out = result.joined.directory
+    outputs = list(dict.fromkeys(confusion.output.name for confusion in result.confusions))
     file_names = dict(zip(outputs, safe_names(outputs), strict=True))
-    for confusion in found.confusions:
+    for confusion in result.confusions:
         if confusion.counts is None:
             continue
         suffix = f"-{file_names[confusion.output.name]}" if len(outputs) > 1 else ""
         suffix += "-patients" if confusion.unit == "patients" else ""
         write_confusion(out, suffix, confusion.counts, confusion.names)
-        write_text(out / f"confusion{suffix}.svg", as_file(confusion.picture))
+        write_text(out / f"confusion{suffix}.svg", make_standalone_svg(confusion.picture))
 
 
-def _list_runs(found: CrossValidation) -> list[tuple[str, str]]:
+def _list_runs(result: CrossValidation) -> list[tuple[str, str]]:
     return [
-        *((fold.label, tables.locate_run(found, fold.run)) for fold in found.folds.rows),
-        ("final", found.final.run if found.final else ""),
-        ("model", f"{found.joined.info.name} {found.joined.info.version}"),
-        ("data fingerprint", str(found.joined.data.get("fingerprint", ""))[:16]),
+        *((fold.label, tables.locate_run(result, fold.run)) for fold in result.folds.rows),
+        ("final", result.final.run if result.final else ""),
+        ("model", f"{result.joined.info.name} {result.joined.info.version}"),
+        ("data fingerprint", str(result.joined.data.get("fingerprint", ""))[:16]),
     ]
 
 
-def say_result(progress: Progress, found: CrossValidation, models: Path) -> None:
-    """Show the first metric and each class, where the result may deceive, and how to predict with the ``models``."""
-    headline = found.headline
-    of_classes = next(filter(None, map(found.list_class_parts, (headline, *OF_CLASSES))), {})
-    names = [headline, *list(of_classes.values())[:MOST_ROWS]]
-    say_table(progress, tabulate_overview(found, {name: metric_name(name) for name in names}))
-    strongest = found.strongest_baseline
-    for row in found.rows_and_baselines:
-        if all(row is not shown for shown in (found.pooled, found.over_folds, strongest)) and row[headline].is_defined:
+def log_cv_result(progress: Progress, result: CrossValidation, models: Path) -> None:
+    """Log the headline metric with its per-class values, the warnings, and the command to predict with ``models``."""
+    headline = result.headline
+    class_metrics = next(filter(None, map(result.list_class_parts, (headline, *OF_CLASSES))), {})
+    names = [headline, *list(class_metrics.values())[:MAX_CLASS_ROWS]]
+    say_table(progress, tabulate_overview(result, {name: metric_name(name) for name in names}))
+    strongest = result.strongest_baseline
+    for row in result.rows_and_baselines:
+        if (
+            all(row is not shown for shown in (result.pooled, result.over_folds, strongest))
+            and row[headline].is_defined
+        ):
             progress.say(f"also     {row.label}: {metric_name(headline)} {number(row[headline].value)}")
-    doubt = strongest and found.doubt_lead(found.pooled, strongest)
-    cautions = [f"the model {doubt} this baseline"] if doubt else []
-    cautions += [found.pooled[headline].note, *tables.list_warnings(found), tables.describe_unbeaten_rivals(found)]
-    say_cautions(progress, [*found.notes, *make_remarks("caution", cautions)])
-    out = found.joined.directory
+    weak_lead = strongest and result.doubt_lead(result.pooled, strongest)
+    warnings = [f"the model {weak_lead} this baseline"] if weak_lead else []
+    warnings += [result.pooled[headline].note, *tables.list_warnings(result), tables.describe_unbeaten_rivals(result)]
+    log_warnings(progress, [*result.notes, *make_remarks("caution", warnings)])
+    out = result.joined.directory
     progress.say(f"wrote    {out / 'cv.html'}")
     progress.say(f"predict  medvid-run predict {quoted(models)} VIDEO")

@@ -18,7 +18,9 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 
-def averaged(cases: Sequence[ScoredCase], outputs: Sequence[OutputSpec]) -> tuple[list[ScoredCase], dict[str, str]]:
+def average_by_patient(
+    cases: Sequence[ScoredCase], outputs: Sequence[OutputSpec]
+) -> tuple[list[ScoredCase], dict[str, str]]:
     """Return one case per patient, with the outputs that have a single ground truth per patient.
 
     Args:
@@ -26,28 +28,31 @@ def averaged(cases: Sequence[ScoredCase], outputs: Sequence[OutputSpec]) -> tupl
         outputs: the predicted outputs.
 
     Returns:
-        Patients, whose id is both ``case_id`` and ``group_id``; and the outputs left out, by name, with the reason:
-        predictions per frame, and classes that differ between cases of a patient.
+        One case per patient, whose id is both ``case_id`` and ``group_id``; and the reason for each excluded output,
+        by name. Excluded are per-frame outputs, and classes that differ between the cases of a patient.
     """
     groups = by_group(cases)
-    left_out = {o.name: "it is predicted frame by frame" for o in outputs if task_of(o).belongs_to == "frame"}
-    kept = [output for output in outputs if task_of(output).belongs_to == "clip"]
-    for output in kept:
+    excluded = {
+        output.name: "it is predicted frame by frame" for output in outputs if task_of(output).belongs_to == "frame"
+    }
+    clip_outputs = [output for output in outputs if task_of(output).belongs_to == "clip"]
+    for output in clip_outputs:
         if task_of(output).numeric:
             continue
-        mixed = next((name for name, mine in groups.items() if not _agree(mine, output.name)), None)
-        if mixed is not None:
-            left_out[output.name] = f"cases of one patient differ in it (e.g. those of {mixed!r})"
-    names = [output.name for output in kept if output.name not in left_out]
-    return [_patient(group, mine, names) for group, mine in groups.items()], left_out
+        for patient, patient_cases in groups.items():
+            if not _have_same_label(patient_cases, output.name):
+                excluded[output.name] = f"cases of one patient differ in it (e.g. those of {patient!r})"
+                break
+    names = [output.name for output in clip_outputs if output.name not in excluded]
+    return [_average_cases(patient, patient_cases, names) for patient, patient_cases in groups.items()], excluded
 
 
-def _agree(cases: Sequence[ScoredCase], name: str) -> bool:
-    known = [case.true[name] for case in cases if name in case.true]
-    return all(np.array_equal(value, known[0], equal_nan=True) for value in known)
+def _have_same_label(cases: Sequence[ScoredCase], name: str) -> bool:
+    labels = [case.true[name] for case in cases if name in case.true]
+    return all(np.array_equal(value, labels[0], equal_nan=True) for value in labels)
 
 
-def _patient(group: str, cases: Sequence[ScoredCase], names: Sequence[str]) -> ScoredCase:
+def _average_cases(group: str, cases: Sequence[ScoredCase], names: Sequence[str]) -> ScoredCase:
     """Return the mean of a patient's cases; the ground truth comes from the cases that have one."""
     true = {name: [case.true[name] for case in cases if name in case.true] for name in names}
     predicted = {name: np.mean([case.predicted[name] for case in cases], axis=0) for name in names}
@@ -62,31 +67,35 @@ def _patient(group: str, cases: Sequence[ScoredCase], names: Sequence[str]) -> S
     )
 
 
-def of_patients(metrics: Sequence[Metric | CaseMetric], left_out: Sequence[str]) -> list[Metric | CaseMetric]:
-    """Return the metrics, each without the outputs that are left out; those with none remaining are dropped."""
-    found: list[Metric | CaseMetric] = []
+def select_patient_metrics(
+    metrics: Sequence[Metric | CaseMetric], excluded: Sequence[str]
+) -> list[Metric | CaseMetric]:
+    """Return the metrics, each without the excluded outputs. A metric with no remaining output is dropped."""
+    patient_metrics: list[Metric | CaseMetric] = []
     for metric in metrics:
         if isinstance(metric, Metric):
-            found.append(metric)
+            patient_metrics.append(metric)
             continue
-        outputs = tuple(output for output in metric.outputs if output.name not in left_out)
+        outputs = tuple(output for output in metric.outputs if output.name not in excluded)
         if outputs:
             narrowed = copy.copy(metric)
             narrowed.outputs = outputs
-            found.append(narrowed)
-    return found
+            patient_metrics.append(narrowed)
+    return patient_metrics
 
 
 def join_cases(cases: Sequence[RunsCase], patients: Sequence[ScoredCase], metrics: Metrics) -> list[RunsCase]:
-    """Return one case for each patient, with the mean of the mask scores and the scores of the `averaged` answers."""
-    of_masks = {metric.name for metric in metrics if isinstance(metric, Metric)}
-    of_answers = [metric for metric in metrics if isinstance(metric, CaseMetric)]
-    answers = {patient.group_id: patient for patient in patients}
+    """Return one case per patient, with the mean of its mask scores and the scores of its averaged predictions."""
+    mask_metric_names = {metric.name for metric in metrics if isinstance(metric, Metric)}
+    case_metrics = [metric for metric in metrics if isinstance(metric, CaseMetric)]
+    predictions = {patient.group_id: patient for patient in patients}
     rows = {}
-    for patient, own in by_group(cases).items():
-        names = [name for name in own[0].rows[0] if metric_of(name) in of_masks]
-        rows[patient] = {name: mean([case.rows[0][name] for case in own]) for name in names}
-        for metric in of_answers:
-            rows[patient] |= metric.per_case(answers[patient])
+    for patient, patient_cases in by_group(cases).items():
+        names = [name for name in patient_cases[0].rows[0] if metric_of(name) in mask_metric_names]
+        rows[patient] = {name: mean([case.rows[0][name] for case in patient_cases]) for name in names}
+        for metric in case_metrics:
+            rows[patient] |= metric.per_case(predictions[patient])
     undefined = {name: math.nan for row in rows.values() for name in row}
-    return [RunsCase(patient, patient, (undefined | row,), (answers.get(patient),)) for patient, row in rows.items()]
+    return [
+        RunsCase(patient, patient, (undefined | row,), (predictions.get(patient),)) for patient, row in rows.items()
+    ]

@@ -1,8 +1,8 @@
 """The results of a cross-validation: for each fold, and for the test cases of all folds together.
 
-Pooled means: the predictions of all folds are put in one table, each made by the model that had not seen the case, and
-every metric is computed once over all of them. A mean over folds would depend on how the cases were split, and for
-AUROC or F1 it is a different quantity.
+"Pooled" means that the out-of-fold predictions, each made by the model that had not seen the case, are put in one
+table, and every metric is computed once over all of them. A mean over folds would depend on how the cases were split,
+and for AUROC or F1 it is a different quantity.
 """
 
 import functools
@@ -21,11 +21,11 @@ from medvid.evaluation.analysis.shortcuts.baselines import Rival, rivals
 from medvid.evaluation.analysis.shortcuts.find import Shortcut, find_shortcuts
 from medvid.evaluation.decisions import ClassResult, class_results, confusion_of, ranked_results
 from medvid.evaluation.results import BASELINES, Results, Row, average_rows, read_baselines, read_row
-from medvid.experiments.cv.folds import Divided
+from medvid.experiments.cv.folds import FoldedData
 from medvid.experiments.cv.grid import PointScore
 from medvid.experiments.cv.joining import JoinedFolds, join_folds
 from medvid.experiments.cv.notes import list_notes
-from medvid.experiments.cv.patients import averaged, join_cases, of_patients
+from medvid.experiments.cv.patients import average_by_patient, join_cases, select_patient_metrics
 from medvid.prediction.studies import merge_into_studies
 from medvid.reports.render.figures import confusion_plot
 from medvid.runs.records import count_frames_holding
@@ -37,24 +37,25 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 FOLD_BASELINES = ("constant", "position", "single-frames")
+"""The baselines of the folds' runs that are averaged and reported."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fold(Row):
-    """The results of a fold on its own test cases, and its ``run``."""
+class FoldResult(Row):
+    """The results of one fold on its test cases, with its ``run``."""
 
     run: FinishedRun
 
 
 @dataclass(frozen=True)
 class Confusion:
-    """How the classes of an output were confused, over all folds.
+    """The confusion matrix and per-class results of one output, over all folds.
 
     Attributes:
         output: what was predicted.
         unit: what is counted: ``cases``, ``patients``, ``frames`` or ``pixels``.
-        counts: [K,K], rows true; None for labels, which are not mutually exclusive.
-        results: class by class.
+        counts: [K,K], one row per true class; None for multi-label outputs.
+        results: precision, recall and so on for each class.
     """
 
     output: OutputSpec
@@ -70,16 +71,14 @@ class Confusion:
     @functools.cached_property
     def picture(self) -> str:
         """The matrix as inline SVG; empty if there is none."""
+        if self.counts is None:
+            return ""
         title = f"{self.output.name}: {self.unit}"
-        return (
-            ""
-            if self.counts is None
-            else confusion_plot(self.counts, self.names, title, f"Confusion matrix of {title}")
-        )
+        return confusion_plot(self.counts, self.names, title, f"Confusion matrix of {title}")
 
 
 @dataclass(frozen=True)
-class Final:
+class FinalModel:
     """The model that was trained on all cases: its run, the number of epochs, and the reason for that number."""
 
     run: str
@@ -89,35 +88,35 @@ class Final:
 
 @dataclass(frozen=True, kw_only=True)
 class CrossValidation(Results[Row]):
-    """Everything a cross-validation found. Its rows are `pooled`, `per_patient`, `over_folds` and the live score.
+    """The results of a cross-validation. Its rows are `pooled`, `per_patient`, `over_folds` and the live score.
 
     Attributes:
-        joined: the test cases of all folds, in the folder of the cross-validation.
-        division: all folds, trained or not.
-        folds: the results of those that were trained.
+        joined: the folds merged into one run, whose folder is that of the cross-validation.
+        division: the assignment of cases to all folds, trained or not.
+        folds: the results of the folds that were trained.
         pooled: every metric of all test cases together.
         per_patient: the same with one result for each patient; without values if every patient has one case.
-        over_folds: the mean of the folds' own results.
-        patient_answers: the mean prediction for each patient.
-        confusions: of each output that has classes.
-        measurements: slope and error by range of every number.
-        shortcuts: the columns that predict a label.
-        rivals: the strongest of them as baselines.
-        notes: what a reader should know.
+        over_folds: the mean of the per-fold results.
+        patient_predictions: the mean prediction for each patient.
+        confusions: the confusion matrices of each output that has classes.
+        measurements: for each regression output, its slope and its error by range of the true value.
+        shortcuts: the metadata columns that predict a label without the video.
+        rivals: the strongest of these columns, scored as baselines.
+        notes: warnings and notes on how to interpret the results.
         resamples: number of bootstrap resamples.
-        grid: the combinations of settings that were tried; empty if there was only one.
+        grid: the scores of the hyperparameter combinations; empty if there was only one.
         chosen: the name of the best of them.
         final: the model trained on all cases; None if there is none.
-        breakdowns: the pooled result by the values of some columns.
+        breakdowns: the pooled result for subgroups, by the values of some metadata columns.
     """
 
     joined: JoinedFolds
     division: Folds
-    folds: Results[Fold]
+    folds: Results[FoldResult]
     pooled: Row
     per_patient: Row
     over_folds: Row
-    patient_answers: Sequence[ScoredCase]
+    patient_predictions: Sequence[ScoredCase]
     confusions: Sequence[Confusion]
     measurements: Sequence[Measurement]
     shortcuts: Sequence[Shortcut]
@@ -126,21 +125,21 @@ class CrossValidation(Results[Row]):
     resamples: int
     grid: Sequence[PointScore] = ()
     chosen: str = ""
-    final: Final | None = None
+    final: FinalModel | None = None
     breakdowns: Sequence[Breakdown] = ()
 
 
-def pool(
-    runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: int, unmapped: Index | None = None
+def pool_folds(
+    runs: Sequence[FinishedRun], cv_data: FoldedData, out: Path, resamples: int, unmapped: Index | None = None
 ) -> CrossValidation:
     """Combine the results of the folds.
 
     Args:
         runs: the runs of the folds, in their order from 0.
-        divided: all folds, and what is known about the cases.
+        cv_data: the data set with all its folds.
         out: the folder of the cross-validation.
         resamples: number of resamples of patients, for intervals.
-        unmapped: the data set as it was read, if ``evaluate.map`` may have changed the cases of ``divided``.
+        unmapped: the data set as it was read, if ``evaluate.map`` may have changed the cases of ``cv_data``.
     """
     joined = join_folds(runs, out)
     outputs = joined.info.outputs
@@ -150,14 +149,17 @@ def pool(
     pooled = Row("pooled", Scores(cases, metrics, directions, resamples).estimate_values())
 
     has_repeats = joined.patients < len(cases)
-    patient_answers, left_out = averaged(list(joined.scored.values()), outputs) if has_repeats else ([], {})
+    patient_predictions: list[ScoredCase] = []
+    excluded_outputs: dict[str, str] = {}
     per_patient = Row("per patient", {})
-    if has_repeats and (kept := of_patients(metrics, list(left_out))):
-        patients = join_cases(cases, patient_answers, kept)
-        per_patient = Row("per patient", Scores(patients, kept, directions, resamples).estimate_values())
+    if has_repeats:
+        patient_predictions, excluded_outputs = average_by_patient(list(joined.scored.values()), outputs)
+        if patient_metrics := select_patient_metrics(metrics, list(excluded_outputs)):
+            patients = join_cases(cases, patient_predictions, patient_metrics)
+            per_patient = Row("per patient", Scores(patients, patient_metrics, directions, resamples).estimate_values())
 
     folds = [  # a metric that chooses a threshold does so on the cases of this fold alone
-        Fold(
+        FoldResult(
             f"fold {number}",
             Scores(cases_of([run], metrics), metrics, directions, resamples).estimate_values(),
             run=run,
@@ -167,11 +169,11 @@ def pool(
     over_folds = average_rows("mean ± SD over folds", [read_row("", run.record.get("results") or {}) for run in runs])
     live = _average_scores("live", [read_row("", run.record.get("live") or {}) for run in runs])
 
-    held_out = set(divided.folds.held_out)
-    in_folds = [case for case in divided.data.index.cases if case.case_id not in held_out]
-    studies = merge_into_studies(in_folds, joined.info.pooling, divided.data.index.cases)
-    shortcuts = find_shortcuts(studies, outputs, unmapped or divided.data.index)
-    answers = [list(run.scored.values()) for run in runs]
+    held_out = set(cv_data.folds.held_out)
+    in_folds = [case for case in cv_data.data.index.cases if case.case_id not in held_out]
+    studies = merge_into_studies(in_folds, joined.info.pooling, cv_data.data.index.cases)
+    shortcuts = find_shortcuts(studies, outputs, unmapped or cv_data.data.index)
+    predictions = [list(run.scored.values()) for run in runs]
     return CrossValidation(
         rows=[row for row in (pooled, per_patient, over_folds, live) if row.values],
         baselines=_average_baselines(runs),
@@ -180,17 +182,17 @@ def pool(
         cases=len(cases),
         patients=joined.patients,
         joined=joined,
-        division=divided.folds,
+        division=cv_data.folds,
         folds=Results(rows=folds, metrics=directions, outputs=outputs, cases=len(cases), patients=joined.patients),
         pooled=pooled,
         per_patient=per_patient,
         over_folds=over_folds,
-        patient_answers=patient_answers,
-        confusions=list(count_confusions(joined, patient_answers)),
+        patient_predictions=patient_predictions,
+        confusions=list(count_confusions(joined, patient_predictions)),
         measurements=measurements_of(list(joined.rows.values()), outputs),
         shortcuts=shortcuts,
-        rivals=rivals(shortcuts, studies, answers, outputs, metrics, resamples),
-        notes=list_notes(runs, divided, metrics, left_out if has_repeats else None),
+        rivals=rivals(shortcuts, studies, predictions, outputs, metrics, resamples),
+        notes=list_notes(runs, cv_data, metrics, excluded_outputs if has_repeats else None),
         resamples=resamples,
     )
 
@@ -207,15 +209,16 @@ def _average_baselines(runs: Sequence[FinishedRun]) -> dict[str, Row]:
     return {name: _average_scores(BASELINES[name], [fold[name] for fold in folds]) for name in common}
 
 
-def count_confusions(joined: FinishedRun, patient_answers: Sequence[ScoredCase] = ()) -> Iterator[Confusion]:
-    """Yield the confusion of the classes of every output, in pixels, frames, or cases and patients."""
+def count_confusions(joined: FinishedRun, patient_predictions: Sequence[ScoredCase] = ()) -> Iterator[Confusion]:
+    """Yield the confusion matrices of every output, counted in pixels, in frames, or in cases and patients."""
     cases = list(joined.scored.values())
     for output in joined.info.outputs:
         task = task_of(output)
         if task.belongs_to == "pixel":
-            counts = np.sum(
-                [each for run in joined.trainings for each in read_pixels(run.tables.path, output).values()], 0
-            )
+            case_counts = [
+                matrix for run in joined.trainings for matrix in read_pixels(run.tables.path, output).values()
+            ]
+            counts = np.sum(case_counts, 0)
             frames = np.sum([count_frames_holding(run.tables, output.mask_classes) for run in joined.trainings], 0)
             yield Confusion(output, "pixels", counts, class_results(counts, output.mask_classes, frames))
         elif task.belongs_to == "frame" and task.exclusive:
@@ -223,12 +226,13 @@ def count_confusions(joined: FinishedRun, patient_answers: Sequence[ScoredCase] 
             yield Confusion(output, "frames", counts, class_results(counts, output.classes))
         elif task.belongs_to == "clip" and task.classes(output):
             yield _count_clips(output, "cases", cases)
-            if patient_answers and output.name in patient_answers[0].predicted:
-                yield _count_clips(output, "patients", patient_answers)
+            if patient_predictions and output.name in patient_predictions[0].predicted:
+                yield _count_clips(output, "patients", patient_predictions)
 
 
 def _count_clips(output: OutputSpec, unit: str, cases: Sequence[ScoredCase]) -> Confusion:
     counts = confusion_of(output, cases) if task_of(output).exclusive else None
-    if counts is not None and task_of(output).labels(output) != output.classes:  # grades have no probability each
+    # Ordinal grades have no probability per class, so they get no AUROC.
+    if counts is not None and task_of(output).labels(output) != output.classes:
         return Confusion(output, unit, counts, class_results(counts, output.classes))
     return Confusion(output, unit, counts, ranked_results(output, cases))

@@ -1,4 +1,4 @@
-"""Send the pooled result of a cross-validation, or of a comparison's row, to the trackers, as one more run."""
+"""Send the pooled result of a cross-validation, or of a comparison's row, to experiment trackers as an extra run."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -22,8 +22,8 @@ def track_result(trackers: Sequence[str], folder: Path, result: Row, runs: Seque
     if not trackers:
         return
     first = runs[0].trainings[0]
-    words = [as_word("train.trackers", list(trackers))]
-    config = compose(registry(), overrides=words, config_file=first.directory / StoredRun.CONFIG).config
+    overrides = [as_word("train.trackers", list(trackers))]
+    config = compose(registry(), overrides=overrides, config_file=first.directory / StoredRun.CONFIG).config
     observers = Observers(None, build_trackers(config))
     directory = folder / "pooled"
     directory.mkdir(exist_ok=True)
@@ -39,18 +39,18 @@ def _list_numbers(result: Row) -> dict[str, float]:
     numbers = result.numbers
     for name, value in result.values.items():
         numbers |= {f"{name}_low": value.low, f"{name}_high": value.high}
-    for name, gap in result.differences.items():
+    for name, difference in result.differences.items():
         key = f"{name}_difference"
-        numbers |= {key: gap.difference, f"{key}_low": gap.low, f"{key}_high": gap.high}
+        numbers |= {key: difference.difference, f"{key}_low": difference.low, f"{key}_high": difference.high}
     return numbers
 
 
 def _sum_confusions(runs: Sequence[FinishedRun]) -> dict[str, dict[str, object]]:
-    """Return the ``classes`` and ``counts`` (rows true) of each output that has a matrix, summed over the seeds."""
+    """Return the ``classes`` and ``counts`` (one row per true class) of each confusion matrix, summed over seeds."""
     return {
         first.output.name: {
             "classes": first.names,
-            "counts": np.sum([np.asarray(each.counts) for each in (first, *others)], axis=0).tolist(),
+            "counts": np.sum([np.asarray(confusion.counts) for confusion in (first, *others)], axis=0).tolist(),
         }
         for first, *others in zip(*map(count_confusions, runs), strict=True)
         if first.counts is not None

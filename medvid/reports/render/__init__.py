@@ -1,1 +1,1 @@
-"""Text, tables, plots and videos. Nothing here knows of runs."""
+"""Rendering of text, tables, plots and videos, independent of runs and their files."""

@@ -1,8 +1,9 @@
-"""Drawing of masks over images, and strips of still frames."""
+"""Image helpers for reports: display sizes, the font, strips of still frames, and ``data:`` URLs."""
 
 import base64
 import functools
 import io
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.metadata import distribution
@@ -13,8 +14,10 @@ from PIL import Image, ImageDraw, ImageFont
 from medvid.prediction.drawing import Bytes
 
 _GAP = 4  # pixels between the panels of a strip
-_LABEL = 24  # pixels above the panels of a strip
-_BLACK, _WHITE = (0, 0, 0), (255, 255, 255)
+_LABEL_HEIGHT = 24  # pixels above the panels of a strip
+_BLACK = (0, 0, 0)
+_WHITE = (255, 255, 255)
+_STILL_QUALITY = 80  # of WebP
 
 LARGEST = 2048
 """Longer side of a whole video that is written, in pixels: the encoder takes about 120 bytes for each pixel."""
@@ -22,25 +25,27 @@ LARGEST = 2048
 SHORTEST = 256
 """Smaller frames are enlarged until their shorter side has so many pixels."""
 
-STILLS = 5  # frames in a strip
+NUM_STILLS = 5  # frames in a strip
 STILL_SIDE = 200  # pixels that their shorter side has at least
 STILL_LONGEST = 320  # pixels that their longer side has at most
 
 
 def fitted_size(
-    height: int, width: int, shortest: int, longest: int | None = None, aspect: float = 1.0
+    height: int, width: int, min_side: int, max_side: int | None = None, aspect: float = 1.0
 ) -> tuple[int, int]:
     """Return height and width to show an image at.
 
-    Small ones are enlarged by an integer factor until the shorter side has ``shortest`` pixels, so that mask pixels
-    stay square; with ``longest``, large ones shrink until the longer side has at most that. Pixels
-    that are ``aspect`` times as wide as high are first stretched to squares.
+    Small images are enlarged by an integer factor until the shorter side has ``min_side`` pixels, so that mask pixels
+    stay square. With ``max_side``, large ones shrink until the longer side has at most that. Pixels that are
+    ``aspect`` times as wide as high are first stretched to squares.
     """
-    high, wide = round(height * max(1, 1 / aspect)), round(width * max(1, aspect))
-    factor = float(max(1, -(-shortest // min(high, wide))))
-    if longest is not None or aspect != 1:
-        factor = min(factor, (longest or max(LARGEST, height, width)) / max(high, wide))
-    return max(1, round(high * factor)), max(1, round(wide * factor))
+    stretched_height = round(height * max(1, 1 / aspect))
+    stretched_width = round(width * max(1, aspect))
+    factor = float(max(1, math.ceil(min_side / min(stretched_height, stretched_width))))
+    if max_side is not None or aspect != 1:
+        limit = max_side or max(LARGEST, height, width)
+        factor = min(factor, limit / max(stretched_height, stretched_width))
+    return max(1, round(stretched_height * factor)), max(1, round(stretched_width * factor))
 
 
 @dataclass(frozen=True)
@@ -65,20 +70,20 @@ def font(size: int) -> ImageFont.FreeTypeFont:
     Args:
         size: pixels.
     """
-    # Matplotlib is slow to import, so it is not asked for its folder.
+    # Matplotlib is slow to import, so the font is located through its package metadata.
     file = distribution("matplotlib").locate_file("matplotlib/mpl-data/fonts/ttf/DejaVuSans.ttf")
     return ImageFont.truetype(str(file), size)
 
 
-def frame_row(images: Sequence[Bytes], labels: Sequence[str]) -> Image.Image:
+def draw_frame_row(images: Sequence[Bytes], labels: Sequence[str]) -> Image.Image:
     """Return images uint8 [H,W,3] of one size side by side, each below its label, on black."""
     height, width = images[0].shape[:2]
-    sheet = Image.new("RGB", (len(images) * (width + _GAP) - _GAP, _LABEL + height), _BLACK)
+    sheet = Image.new("RGB", (len(images) * (width + _GAP) - _GAP, _LABEL_HEIGHT + height), _BLACK)
     pen = ImageDraw.Draw(sheet)
     for column, (image, label) in enumerate(zip(images, labels, strict=True)):
         left = column * (width + _GAP)
         pen.text((left + 4, 3), label, fill=_WHITE, font=font(15))
-        sheet.paste(Image.fromarray(image), (left, _LABEL))
+        sheet.paste(Image.fromarray(image), (left, _LABEL_HEIGHT))
     return sheet
 
 
@@ -86,15 +91,12 @@ def strip(stills: Sequence[Still]) -> Image.Image:
     """Return the stills side by side, label over image over overlay, on black."""
     gap = np.zeros((_GAP, *stills[0].image.shape[1:]), np.uint8)
     columns = [np.concatenate([still.image, gap, still.overlay]) for still in stills]
-    return frame_row(columns, [still.label for still in stills])
+    return draw_frame_row(columns, [still.label for still in stills])
 
 
-_STILL_QUALITY = 80
-
-
-def data_uri(content: bytes, kind: str) -> str:
-    """Return a file's content as a ``data:`` URL; ``kind`` is its media type, such as ``image/webp``."""
-    return f"data:{kind};base64,{base64.b64encode(content).decode('ascii')}"
+def data_uri(content: bytes, media_type: str) -> str:
+    """Return a file's content as a ``data:`` URL; ``media_type`` is its media type, such as ``image/webp``."""
+    return f"data:{media_type};base64,{base64.b64encode(content).decode('ascii')}"
 
 
 def as_webp(image: Image.Image) -> bytes:

@@ -12,19 +12,19 @@ from medvid.formatting import printable
 from medvid.reports.render.tables import Table
 
 _PAGE_CHARACTERS = 125
-"""The width of a block. Further columns begin another block below it, which repeats the names of the rows."""
+"""The maximum width of a block of columns. Further columns form another block below, which repeats the row labels."""
 _PAGE_ROWS = 16
 """The rows, of up to two lines each, that a page holds beside the caption and the notes."""
 _CELL_CHARACTERS = 30
 
-_OPENING = r"""% Needs \usepackage{booktabs,graphicx}. A letter that pdflatex lacks appears as its Unicode number.
+_PREAMBLE = r"""% Needs \usepackage{booktabs,graphicx}. A letter that pdflatex lacks appears as its Unicode number.
 \providecommand{\medvidletter}[2]{\ifdefined\Umathchar#1\else
   \ifcsname u8:\detokenize{#1}\endcsname\UseTextSymbol{T1}{#1}\else[U+#2]\fi\fi}"""
 
 
 def as_latex(tables: Sequence[Table]) -> str:
     """Return tables as floats. Title and lead are the caption, and the text after a table is a note below it."""
-    return "\n\n".join([_OPENING, *(text for table in tables for text in _format_floats(table))]) + "\n"
+    return "\n\n".join([_PREAMBLE, *(text for table in tables for text in _format_floats(table))]) + "\n"
 
 
 def _format_floats(table: Table) -> Iterator[str]:
@@ -43,45 +43,51 @@ def _format_floats(table: Table) -> Iterator[str]:
 
 
 def _group_columns(table: Table) -> list[list[int]]:
-    """Return the places of the columns of each block. Blocks are about equally wide, and begin with the names."""
-    columns = zip(_break_head(table), *([_break_cell(cell) for cell in row] for row in table.rows), strict=True)
+    """Split a wide table into blocks of about equal width, and return the column indices of each.
+
+    Every block begins with the label columns.
+    """
+    columns = zip(_wrap_header(table), *([_wrap_cell(cell) for cell in row] for row in table.rows), strict=True)
     widths = [2 + max(len(line) for cell in column for line in cell) for column in columns]
-    labels = range(table.label_columns if table.label_columns < len(widths) else 1)  # a table of texts repeats one
-    ends = list(itertools.accumulate(widths[len(labels) :]))
-    room = max(_PAGE_CHARACTERS - sum(widths[: len(labels)]), _CELL_CHARACTERS)
-    count = math.ceil(ends[-1] / room)
-    groups: dict[int, list[int]] = {}
-    for place, end in enumerate(ends, len(labels)):
-        groups.setdefault(math.ceil(count * end / ends[-1]), list(labels)).append(place)
-    return list(groups.values())
+    # If all columns are labels, only the first is repeated.
+    num_labels = table.label_columns if table.label_columns < len(widths) else 1
+    right_edges = list(itertools.accumulate(widths[num_labels:]))
+    total_width = right_edges[-1]
+    available_width = max(_PAGE_CHARACTERS - sum(widths[:num_labels]), _CELL_CHARACTERS)
+    num_blocks = math.ceil(total_width / available_width)
+    blocks: dict[int, list[int]] = {}
+    for index, right_edge in enumerate(right_edges, num_labels):
+        block = math.ceil(num_blocks * right_edge / total_width)
+        blocks.setdefault(block, list(range(num_labels))).append(index)
+    return list(blocks.values())
 
 
 def _format_block(table: Table, columns: Sequence[int]) -> str:
     """Return some columns of a table. They are scaled down if the page is narrower than they are."""
 
     def format_row(cells: Sequence[Sequence[str]]) -> list[str]:
-        lines = itertools.zip_longest(*(cells[place] for place in columns), fillvalue="")
+        lines = itertools.zip_longest(*(cells[index] for index in columns), fillvalue="")
         return [" & ".join(map(escape_tex, line)) + r" \\" for line in lines]
 
-    alignment = "".join("l" if place < table.label_columns else "r" for place in columns)
-    body = [line for row in table.rows for line in format_row([_break_cell(cell) for cell in row])]
+    alignment = "".join("l" if index < table.label_columns else "r" for index in columns)
+    body = [line for row in table.rows for line in format_row([_wrap_cell(cell) for cell in row])]
     opening = [
         r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
         rf"\begin{{tabular}}{{{alignment}}}",
     ]
     closing = [r"\bottomrule", r"\end{tabular}}\par\medskip"]
-    return "\n".join([*opening, r"\toprule", *format_row(_break_head(table)), r"\midrule", *body, *closing])
+    return "\n".join([*opening, r"\toprule", *format_row(_wrap_header(table)), r"\midrule", *body, *closing])
 
 
-def _break_head(table: Table) -> list[list[str]]:
+def _wrap_header(table: Table) -> list[list[str]]:
     """Return the lines of each heading, which break after commas. An arrow stays with its word."""
-    return [[line for part in re.split("(?<=,) ", name) for line in _wrap(part, 12)] for name in table.head]
+    return [[line for phrase in re.split("(?<=,) ", name) for line in _wrap(phrase, 12)] for name in table.head]
 
 
-def _break_cell(text: str) -> list[str]:
+def _wrap_cell(text: str) -> list[str]:
     """Return the lines of a cell. An interval stands below its number."""
-    if found := re.fullmatch(r"(-?\d\S*) (\(\S+ to \S+\))(.*)", text):
-        return [found[1] + found[3], found[2]]
+    if match := re.fullmatch(r"(-?\d\S*) (\(\S+ to \S+\))(.*)", text):
+        return [match[1] + match[3], match[2]]
     return _wrap(text, _CELL_CHARACTERS)
 
 
@@ -90,7 +96,7 @@ def _wrap(text: str, width: int) -> list[str]:
     return textwrap.wrap(joined, width, break_long_words=False, break_on_hyphens=False) or [""]
 
 
-_TEX = {
+_TEX_ESCAPES = {
     "\\": r"\textbackslash{}",
     "&": r"\&",
     "%": r"\%",
@@ -117,7 +123,7 @@ _TEX = {
     "\N{NO-BREAK SPACE}": "~",
 }
 _GREEK = re.compile(r"GREEK (SMALL|CAPITAL) LETTER (\w+)")
-_LIKE_LATIN = dict(zip("ΑΒΕΖΗΙΚΜΝΟΡΤΧο", "ABEZHIKMNOPTXo", strict=True))
+_LATIN_LOOKALIKES = dict(zip("ΑΒΕΖΗΙΚΜΝΟΡΤΧο", "ABEZHIKMNOPTXo", strict=True))
 """The Greek letters for which LaTeX has no command."""
 
 
@@ -126,12 +132,13 @@ def escape_tex(text: str) -> str:
     text = re.sub(r"(?<![^\s(])-(?=\d)", "\N{MINUS SIGN}", unicodedata.normalize("NFC", printable(text)))
     escaped = re.sub("-(?=-)", "-\0", text)  # two hyphens would become a dash
     escaped = "".join(map(_escape_character, escaped)).replace("\0", "{}").replace(r"95 \%", r"95~\%")
-    return f"{{}}{escaped}" if escaped.lstrip().startswith(("[", "*")) else escaped  # the line break before takes these
+    # After the line break of the previous row, LaTeX would read a leading "[" or "*" as its argument.
+    return f"{{}}{escaped}" if escaped.lstrip().startswith(("[", "*")) else escaped
 
 
 def _escape_character(character: str) -> str:
-    if character in _TEX or character in _LIKE_LATIN or character.isascii():
-        return _TEX.get(character) or _LIKE_LATIN.get(character, character)
+    if character in _TEX_ESCAPES or character in _LATIN_LOOKALIKES or character.isascii():
+        return _TEX_ESCAPES.get(character) or _LATIN_LOOKALIKES.get(character, character)
     if "À" <= character <= "ÿ" and character not in "ÐÞðþ":  # LaTeX's default fonts have these
         return character
     if "Α" <= character <= "ω" and (greek := _GREEK.fullmatch(unicodedata.name(character, ""))):

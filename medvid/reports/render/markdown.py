@@ -1,4 +1,4 @@
-"""Markdown that shows names, ids, paths and notes as they are. Every text in a Markdown file goes through `escape`."""
+"""Markdown escaping and tables. All text in a Markdown file goes through `escape`, so that it is shown literally."""
 
 import re
 from collections.abc import Sequence
@@ -23,8 +23,8 @@ _ENTITIES = {"<": "&lt;", "&": "&amp;"}  # not every renderer takes a backslash 
 
 def escape(text: str) -> str:
     """Return a text on one line, which CommonMark and GitHub's extensions show as it is, wherever it stands."""
-    line = " ".join(part.strip(" ") for part in re.split(r"\r?\n", text.replace("\t", " ")))
-    line = _MARKUP.sub(lambda found: _ENTITIES.get(found[0], f"\\{found[0]}"), printable(line).strip())
+    line = " ".join(line_text.strip(" ") for line_text in re.split(r"\r?\n", text.replace("\t", " ")))
+    line = _MARKUP.sub(lambda match: _ENTITIES.get(match[0], f"\\{match[0]}"), printable(line).strip())
     return _NUMBERED.sub(r"\1\\\2", line)
 
 

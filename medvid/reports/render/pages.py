@@ -1,4 +1,4 @@
-"""HTML from Jinja templates, in which every value is text unless it is `markupsafe.Markup`.
+"""Render HTML from Jinja templates. Every value is escaped unless it is `markupsafe.Markup`.
 
 Templates, styles and scripts are named by their path in a wheel, such as ``medvid/reports/templates/page.html``. That
 is the template which all pages extend; ``parts.html`` beside it has the macros that they share. The filters ``number``,
@@ -34,7 +34,7 @@ def _make_environment() -> Environment:
         loader=jinja2.FunctionLoader(read_resource),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
-        finalize=_spell_out_controls,
+        finalize=_escape_control_characters,
         trim_blocks=True,
         lstrip_blocks=True,
     )
@@ -48,11 +48,11 @@ def _make_environment() -> Environment:
 
 def read_resource(path: str) -> str:
     """Return the text of a file inside a package, whose name is the first part of the path."""
-    package, _, inside = path.partition("/")
-    return files(package).joinpath(inside).read_text("utf-8")
+    package, _, relative_path = path.partition("/")
+    return files(package).joinpath(relative_path).read_text("utf-8")
 
 
-def _spell_out_controls(value: object) -> str:
+def _escape_control_characters(value: object) -> str:
     return value if isinstance(value, Markup) else printable(value)
 
 

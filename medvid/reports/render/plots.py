@@ -19,7 +19,7 @@ from medvid_core.io.files import atomic_write
 
 Axes = Any
 
-# The colours on paper. Pages replace them, so that one picture serves light and dark pages.
+# The colours of figure files. In a page they are replaced by CSS variables, so that plots suit light and dark themes.
 INK = "#1f2328"
 FAINT = "#d0d7de"
 ACCENT = "#3b5bdb"
@@ -79,7 +79,7 @@ def plot(draw: Callable[[Axes], None], alt: str, width: float = 4.6, height: flo
 
     Args:
         draw: draws on the axes it is given.
-        alt: what the picture shows, for those who cannot see it.
+        alt: the alternative text, for screen readers.
         width: inches.
         height: inches.
     """
@@ -96,9 +96,10 @@ def _to_svg(figure: Any) -> str:
     from matplotlib.backends.backend_svg import RendererSVG
 
     figure.dpi = 72
-    for part in (figure, *figure.axes):
-        part.set_facecolor("none")
-    renderer = RendererSVG(*figure.bbox.size, buffer := io.StringIO())
+    for artist in (figure, *figure.axes):
+        artist.set_facecolor("none")
+    buffer = io.StringIO()
+    renderer = RendererSVG(*figure.bbox.size, buffer)
     figure.canvas.get_renderer = lambda: renderer
     figure.draw(renderer)
     renderer.finalize()
@@ -119,9 +120,9 @@ def open_paper_figure(pdf: Path, title: str, note: str, width: float, height: fl
     """Yield an empty Matplotlib figure, and then write it as PDF and PNG.
 
     Args:
-        pdf: the file. The PNG lies beside it.
-        title: stands above the figure.
-        note: stands below the figure.
+        pdf: the path of the PDF. The PNG gets the same name.
+        title: the text above the figure.
+        note: the text below the figure.
         width: inches.
         height: inches, without title and note.
     """
@@ -143,8 +144,8 @@ def wrap(text: str, inches: float, points: float = 10.5) -> str:
     return textwrap.fill(printable(text), int(inches * 110 / points))
 
 
-def in_legend(name: str) -> str:
-    """Return a name as the label of a curve: Matplotlib leaves out of the legend what begins with an underscore."""
+def escape_legend_label(name: str) -> str:
+    """Return a name as a legend label. Matplotlib would omit a label that begins with an underscore."""
     return f"\N{ZERO WIDTH SPACE}{name}" if name.startswith("_") else name
 
 
@@ -156,22 +157,22 @@ def inline_svg(text: str, alt: str) -> Markup:
     opening = re.sub(r'\s(xmlns(:\w+)?|width|height|version)="[^"]*"', "", opening)
     prefix = re.sub(r"[^A-Za-z0-9]", "", alt)[:24] + hashlib.sha256(alt.encode("utf-8", "replace")).hexdigest()[:6]
     rest = re.sub(r"<style.*?</style>", "", rest, flags=re.DOTALL)  # it would apply to the whole page
-    rest = _ELEMENT.sub(lambda found: _for_page(found[0], prefix), rest)
+    rest = _ELEMENT.sub(lambda match: _adapt_tag_to_page(match[0], prefix), rest)
     return Markup(f'{opening} role="img" aria-label="{escape(printable(alt))}">{rest}')
 
 
-def _for_page(element: str, prefix: str) -> str:
-    """Return a tag with ids of its own, and with the page's font and colours."""
+def _adapt_tag_to_page(element: str, prefix: str) -> str:
+    """Return an SVG tag with its ids prefixed to be unique in the page, and with the page's font and colours."""
     element = re.sub(r'\bid="([^"]+)"', rf'id="{prefix}-\1"', element)
     element = re.sub(r'(xlink:href="#|url\(#)', rf"\1{prefix}-", element).replace("xlink:href", "href")
     element = re.sub(r"font-family: [^;\"]*;? ?", "", element)
-    for drawn, themed in _THEMED.items():
-        element = element.replace(drawn, themed)
+    for colour, themed in _THEMED.items():
+        element = element.replace(colour, themed)
     return element
 
 
-def as_file(svg: str) -> str:
-    """Return an inline picture as a standalone SVG file, dark on white."""
+def make_standalone_svg(svg: str) -> str:
+    """Return inline SVG as a standalone SVG file, dark on white."""
     for colour, themed in _THEMED.items():
         svg = svg.replace(themed, colour)
     style = 'xmlns="http://www.w3.org/2000/svg" style="background: #fff; font-family: sans-serif"'

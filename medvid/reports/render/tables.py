@@ -1,4 +1,4 @@
-"""A table of texts, and how it is written as Markdown and plain text."""
+"""A table of text cells, and its output as Markdown and plain text."""
 
 import io
 from collections.abc import Sequence
@@ -17,14 +17,14 @@ class Table:
     """One table, as text.
 
     Attributes:
-        title: what it shows.
+        title: its heading.
         head: the names of the columns.
         rows: the cells.
-        lead: what to know before reading it.
-        after: what to know after reading it.
+        lead: the introduction above the table.
+        after: the footnote below the table.
         label_columns: how many of the first columns hold names; the others hold numbers.
         styles: the CSS class of each row on a page; empty if none has one.
-        column_styles: that of each column: ``text`` aligns it to the left, and ``bar`` draws its shares as bars.
+        column_styles: that of each column: ``text`` aligns it to the left, and ``bar`` draws its fractions as bars.
     """
 
     title: str
@@ -40,8 +40,8 @@ class Table:
 def as_plain_text(table: Table, width: int) -> str:
     """Return the head and the rows in aligned columns, for a terminal of this width. Long names are folded."""
     grid = rich.table.Table(box=None, pad_edge=False)
-    for place, heading in enumerate(table.head):
-        is_label = place < table.label_columns
+    for index, heading in enumerate(table.head):
+        is_label = index < table.label_columns
         grid.add_column(
             _as_cell(heading), justify="left" if is_label else "right", no_wrap=not is_label, overflow="fold"
         )
@@ -56,10 +56,10 @@ def _as_cell(text: str) -> rich.text.Text:
     return rich.text.Text("-" if text == UNDEFINED else printable(text))
 
 
-def as_markdown(heading: str, notes: Sequence[str], shown: Sequence[Table]) -> str:
+def as_markdown(heading: str, notes: Sequence[str], tables: Sequence[Table]) -> str:
     """Return tables under a heading, with notes above them, as Markdown."""
-    parts = [f"# {escape(heading)}", *(f"> {escape(note)}" for note in notes)]
-    for each in shown:
-        body = markdown_table(each.head, each.rows, numbers=True)
-        parts += [f"## {escape(each.title)}", escape(each.lead), body, escape(each.after)]
-    return "\n\n".join(part for part in parts if part) + "\n"
+    blocks = [f"# {escape(heading)}", *(f"> {escape(note)}" for note in notes)]
+    for table in tables:
+        body = markdown_table(table.head, table.rows, numbers=True)
+        blocks += [f"## {escape(table.title)}", escape(table.lead), body, escape(table.after)]
+    return "\n\n".join(block for block in blocks if block) + "\n"

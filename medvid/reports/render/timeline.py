@@ -17,10 +17,10 @@ from medvid.prediction.segments import Segment, Timeline
 from medvid.reports.render.pages import render
 from medvid.statistics.segments import segments as find_runs
 
-MOST_CARDS = 60
-_MOST_LANES = 12
-"""With more classes, those that a video lacks get no lane. Nor do further lesions."""
-_STEPS = 1000
+MAX_CARDS = 60
+_MAX_LANES = 12
+"""The maximum number of lanes for lesions. With more classes than this, those that a video lacks get no lane."""
+_LANE_RESOLUTION = 1000
 """The resolution of a lane, which limits the size of a page however many segments there are."""
 _BACKGROUND_COLOUR = "#8886"
 _CLOCK_STEPS_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200)
@@ -35,7 +35,7 @@ class _Bars(NamedTuple):
 
 
 class _Lane(NamedTuple):
-    """A line of the timeline, with the total of its bars and that of the labelled ones. Its kind is a CSS class."""
+    """A row of the timeline. ``total`` summarises its bars, ``labelled`` the ground truth; ``kind`` is a CSS class."""
 
     kind: str
     name: str
@@ -46,16 +46,16 @@ class _Lane(NamedTuple):
 
 
 def choose_cards(timeline: Timeline) -> list[Segment]:
-    """Return the segments that get a card with a picture: the longest but the background, in their order.
+    """Return the segments that get a card with a thumbnail: the longest ones, except background, in temporal order.
 
-    Lesions come by their confidence instead, and unusual moments by their score.
+    Lesions are ordered by their confidence instead, and anomalous moments by their score.
     """
     if timeline.lesions or timeline.lists_moments:
-        return list(timeline.segments[:MOST_CARDS])
+        return list(timeline.segments[:MAX_CARDS])
     if timeline.is_measured and timeline.is_instant:
         return []
     events = _select_events(timeline, timeline.segments) or timeline.segments
-    longest = sorted(events, key=lambda segment: -segment.length)[:MOST_CARDS]
+    longest = sorted(events, key=lambda segment: -segment.length)[:MAX_CARDS]
     return sorted(longest, key=lambda segment: segment.start_frame)
 
 
@@ -66,7 +66,7 @@ def render_timeline(timeline: Timeline, has_lanes: bool = True) -> Markup:
     return render(
         "medvid/reports/templates/timeline.html",
         timeline=timeline,
-        steps=_STEPS,
+        steps=_LANE_RESOLUTION,
         ribbons=_make_ribbons(timeline),
         ticks=_list_ticks(timeline),
         length=_format_length(timeline, timeline.span[1] - timeline.span[0]),
@@ -80,17 +80,22 @@ def render_legend(timeline: Timeline) -> Markup:
     return render("medvid/reports/templates/legend.html", colours=colours)
 
 
-def render_cards(timeline: Timeline, sheet: str = "", shape: float = 1.0, doubt: str = "") -> Markup:
+def render_cards(timeline: Timeline, sheet: str = "", shape: float = 1.0, page_warning: str = "") -> Markup:
     """Return a button for each segment of `choose_cards`; nothing if there is none.
 
     Args:
         timeline: the segments.
-        sheet: the address of an image with their pictures, one below the other; empty if there is none.
-        shape: the width of one picture over its height.
-        doubt: a reason that the page has given already, and that no lesion need repeat.
+        sheet: the URL of a sprite sheet with their thumbnails, one below the other; empty if there is none.
+        shape: the aspect ratio (width over height) of one thumbnail.
+        page_warning: a warning that the page already shows, and that no lesion need repeat.
     """
     buttons = [
-        (segment, _get_colour(timeline, segment.label), _describe(timeline, segment), _warn(timeline, segment, doubt))
+        (
+            segment,
+            _get_colour(timeline, segment.label),
+            _describe_segment(timeline, segment),
+            _list_warnings(timeline, segment, page_warning),
+        )
         for segment in choose_cards(timeline)
     ]
     if not buttons:
@@ -99,13 +104,13 @@ def render_cards(timeline: Timeline, sheet: str = "", shape: float = 1.0, doubt:
         "medvid/reports/templates/segments.html",
         timeline=timeline,
         buttons=buttons,
-        is_selection=len(buttons) == MOST_CARDS < len(timeline.segments),
+        is_selection=len(buttons) == MAX_CARDS < len(timeline.segments),
         sheet=sheet,
         shape=shape,
     )
 
 
-def _describe(timeline: Timeline, segment: Segment) -> list[str]:
+def _describe_segment(timeline: Timeline, segment: Segment) -> list[str]:
     """Return the lines on the card of a segment."""
     start, end = (_format_position(timeline, position) for position in segment.span)
     if timeline.is_instant:
@@ -114,8 +119,12 @@ def _describe(timeline: Timeline, segment: Segment) -> list[str]:
         when = f"{start} to {end}" if timeline.is_timed else f"frames {segment.start_frame} to {segment.end_frame}"
     if lesion := timeline.lesions.get(segment.label):
         area = f"{lesion.area:,.1f} mm²" if lesion.unit == "mm" else f"{lesion.area:,.0f} pixels"
-        parts = [f"{share:.0%} {name}" for name, share in lesion.shares.items() if 0 < share < 1]
-        lines = [lesion.describe_size(), ", ".join([f"area {area}", *parts]), f"confidence {lesion.confidence:.3f}"]
+        composition = [f"{fraction:.0%} {name}" for name, fraction in lesion.shares.items() if 0 < fraction < 1]
+        lines = [
+            lesion.describe_size(),
+            ", ".join([f"area {area}", *composition]),
+            f"confidence {lesion.confidence:.3f}",
+        ]
         return lines if timeline.is_still else [*lines, when, f"measured in frame {lesion.best_frame}"]
     facts = [] if timeline.is_instant else [_format_length(timeline, segment.length)]
     if segment.score is not None:
@@ -125,16 +134,16 @@ def _describe(timeline: Timeline, segment: Segment) -> list[str]:
     return [when, " · ".join(facts)]
 
 
-def _warn(timeline: Timeline, segment: Segment, doubt: str) -> list[str]:
+def _list_warnings(timeline: Timeline, segment: Segment, page_warning: str) -> list[str]:
     warnings = {"doubtful": segment.doubtful, "unusual order": segment.unusual_order}
     if lesion := timeline.lesions.get(segment.label):
-        reason = "doubtful" if lesion.doubt == doubt else lesion.doubt
+        reason = "doubtful" if lesion.doubt == page_warning else lesion.doubt
         warnings = {"cut off by the edge": lesion.cut_off, reason: bool(lesion.doubt)}
     return [warning for warning, applies in warnings.items() if applies]
 
 
 def _format_position(timeline: Timeline, position: float) -> str:
-    """Return a place on a timeline as a player's clock shows it; in a brief video as seconds; or as a frame."""
+    """Format a position as a player's clock, as seconds if the video is under a minute, or as a frame if untimed."""
     if not timeline.is_timed:
         return f"{position:.0f}"
     if timeline.span[1] < 60:
@@ -158,10 +167,20 @@ def _select_events(timeline: Timeline, segments: Sequence[Segment]) -> list[Segm
 
 
 def _count_events(timeline: Timeline, segments: Sequence[Segment]) -> str:
-    noun = "instant" if timeline.is_instant else "bout" if _get_background(timeline) else "segment"
+    """Return the number of segments other than background, with the noun that suits the timeline."""
+    return counted(len(_select_events(timeline, segments)), _choose_event_noun(timeline, segments))
+
+
+def _choose_event_noun(timeline: Timeline, segments: Sequence[Segment]) -> str:
+    if timeline.lesions:
+        return "lesion"
     if timeline.alarm_rule:
-        noun = "event" if segments is timeline.truth else "moment" if timeline.lists_moments else "alarm"
-    return counted(len(_select_events(timeline, segments)), "lesion" if timeline.lesions else noun)
+        if segments is timeline.truth:
+            return "event"
+        return "moment" if timeline.lists_moments else "alarm"
+    if timeline.is_instant:
+        return "instant"
+    return "bout" if _get_background(timeline) else "segment"
 
 
 def _format_length(timeline: Timeline, length: float) -> str:
@@ -172,7 +191,7 @@ def _format_length(timeline: Timeline, length: float) -> str:
 
 
 def _make_ribbons(timeline: Timeline) -> Iterator[_Lane]:
-    """Yield all labelled segments in one lane, all predicted ones in another, and what is doubtful about these."""
+    """Yield one lane with all labelled segments, one with all predicted ones, and lanes with their warnings."""
     ribbons = {"labelled": timeline.truth, "found" if timeline.is_measured else "predicted": timeline.segments}
     for name, segments in ribbons.items():
         if segments:
@@ -181,16 +200,16 @@ def _make_ribbons(timeline: Timeline) -> Iterator[_Lane]:
         bars = _Bars(_draw_spans(timeline, timeline.doubts))
         yield _Lane("warning", "doubtful", [bars], _format_total(timeline, timeline.doubts))
     if unusual := [(segment.span[0],) * 2 for segment in timeline.segments if segment.unusual_order]:
-        bars = _Bars(_draw_spans(timeline, unusual, narrowest=5))
+        bars = _Bars(_draw_spans(timeline, unusual, min_width=5))
         yield _Lane("warning", "unusual order", [bars], counted(len(unusual), "change"))
 
 
 def _make_lanes(timeline: Timeline) -> Iterator[_Lane]:
     """Yield the segments of each class with their total, below a thin line where it is labelled."""
-    for label in list(timeline.lesions)[:_MOST_LANES] or timeline.classes:
+    for label in list(timeline.lesions)[:_MAX_LANES] or timeline.classes:
         predicted = _list_spans(timeline.segments, label)
         true = _list_spans(timeline.truth, label)
-        if not predicted and not true and len(timeline.classes) > _MOST_LANES:
+        if not predicted and not true and len(timeline.classes) > _MAX_LANES:
             continue
         if timeline.is_instant:
             total = counted(len(predicted), "time")
@@ -214,32 +233,34 @@ def _list_ticks(timeline: Timeline) -> list[tuple[str, str]]:
     """Return the labels of the clock, each with its distance from the left end."""
     start, end = timeline.span
     round_numbers = [digit * 10**power for power in range(12) for digit in (1, 2, 5)]
-    step = next(step for step in (*_CLOCK_STEPS_S * timeline.is_timed, *round_numbers) if 9 * step > end - start)
-    ticks = step * np.arange(math.ceil(start / step), (end - (end - start) / 12) / step)  # a label needs room
+    candidate_steps = [*_CLOCK_STEPS_S, *round_numbers] if timeline.is_timed else round_numbers
+    step = next(step for step in candidate_steps if 9 * step > end - start)  # at most nine ticks
+    ticks = step * np.arange(math.ceil(start / step), (end - (end - start) / 12) / step)  # the last label needs room
     return [(_format_position(timeline, tick), f"{(tick - start) / (end - start):.2%}") for tick in ticks]
 
 
 def _draw_ribbon(timeline: Timeline, segments: Sequence[Segment]) -> list[_Bars]:
-    """Draw the events over the background, so wide that the briefest of a long recording can be seen."""
+    """Draw the events over the background, with a minimum width so that brief ones stay visible in a long video."""
     background = _get_background(timeline)
-    narrowest = 2 if timeline.is_instant or timeline.lesions or background else 0
+    min_width = 2 if timeline.is_instant or timeline.lesions or background else 0
     spans: dict[str, list[tuple[float, float]]] = {}
     for segment in segments:
         spans.setdefault(segment.label, []).append(segment.span)
     return [
-        _Bars(_draw_spans(timeline, spans[label], narrowest=narrowest), _get_colour(timeline, label), label)
+        _Bars(_draw_spans(timeline, spans[label], min_width=min_width), _get_colour(timeline, label), label)
         for label in sorted(timeline.classes, key=lambda label: label != background)
         if label in spans
     ]
 
 
 def _draw_spans(
-    timeline: Timeline, spans: Iterable[Sequence[float]], *, top: int = 0, bottom: int = 10, narrowest: int = 2
+    timeline: Timeline, spans: Iterable[Sequence[float]], *, top: int = 0, bottom: int = 10, min_width: int = 2
 ) -> str:
     """Return one SVG path with a bar for each span; bars that touch are merged."""
-    is_covered = np.zeros(_STEPS, np.int64)
-    for first, after in np.interp(np.reshape(list(spans), (-1, 2)), timeline.span, (0, _STEPS)).round().astype(int):
-        is_covered[min(first, _STEPS - narrowest) : max(after, first + narrowest)] = 1
+    is_covered = np.zeros(_LANE_RESOLUTION, np.int64)
+    step_spans = np.interp(np.reshape(list(spans), (-1, 2)), timeline.span, (0, _LANE_RESOLUTION)).round().astype(int)
+    for start_step, end_step in step_spans:
+        is_covered[min(start_step, _LANE_RESOLUTION - min_width) : max(end_step, start_step + min_width)] = 1
     _, starts, ends = find_runs(is_covered, left_out=0)
     return "".join(f"M{start} {top}H{end}V{bottom}H{start}z" for start, end in zip(starts, ends, strict=True))
 

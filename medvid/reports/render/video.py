@@ -23,12 +23,12 @@ from medvid.system.abandoned import remove_abandoned
 from medvid_core.io.files import atomic_write
 
 DEFAULT_FPS = 12.0
-LOWEST_FPS = 5.0
-HIGHEST_FPS = 60.0
-_PAUSE_S = 60.0  # a longer one lies between recordings, and is not shown
+MIN_FPS = 5.0
+MAX_FPS = 60.0
+_MAX_PAUSE_S = 60.0  # a longer gap between frames separates two recordings, and is skipped
 
-_TICK = Fraction(1, 1000)  # of WebM
-_ENCODER = {
+_TIME_BASE = Fraction(1, 1000)  # WebM counts milliseconds
+_ENCODER_OPTIONS = {
     "deadline": "realtime",
     "cpu-used": "-16",  # a negative speed is fixed; a positive one would follow the machine's load
     "profile": "2",  # the simpler filters
@@ -42,50 +42,51 @@ _TO_CHROMA = np.array([[-0.148, -0.291, 0.439, 128], [0.439, -0.368, -0.071, 128
 
 
 def shown_fps(fps: float | None) -> float:
-    """Return the frame rate at which to show a clip: its own, within the limits of eye and screen."""
+    """Return the frame rate at which to play a clip: its true rate, clamped to a range that is watchable."""
     if fps is None or not math.isfinite(fps) or fps <= 0:
         return DEFAULT_FPS
-    return min(max(fps, LOWEST_FPS), HIGHEST_FPS)
+    return min(max(fps, MIN_FPS), MAX_FPS)
 
 
 def shown_times(times_s: Sequence[float], fps: float | None) -> list[int]:
-    """Return when unevenly spaced frames are shown, in rising milliseconds, at the speed of `shown_fps`."""
+    """Return strictly increasing timestamps in milliseconds for unevenly spaced frames, played at `shown_fps`."""
     steps = np.diff(times_s)
-    shown = shown_fps(fps)
-    steps = np.where(steps < _PAUSE_S, steps * (fps or shown) / shown, 1 / shown)
+    display_fps = shown_fps(fps)
+    steps = np.where(steps < _MAX_PAUSE_S, steps * (fps or display_fps) / display_fps, 1 / display_fps)
     stamps = np.append(0, np.cumsum(np.maximum(1000 * steps, 1)))
     return [int(stamp + 0.5) for stamp in stamps] if len(times_s) else []
 
 
-def read_picture(path: Path, frame: int = 0) -> Image.Image | None:
+def read_video_frame(path: Path, frame: int = 0) -> Image.Image | None:
     """Return a frame of a video that `VideoWriter` has written; None if it cannot be read."""
     with suppress(OSError, FFmpegError, StopIteration), av.open(f"file:{path}", "r", format="webm") as video:
-        return Image.fromarray(next(islice(video.decode(video=0), frame, None)).to_ndarray(format="rgb24"))
+        video_frame = next(islice(video.decode(video=0), frame, None))
+        return Image.fromarray(video_frame.to_ndarray(format="rgb24"))
     return None
 
 
-def _to_yuv(picture: Bytes) -> av.VideoFrame:
-    """Return a copy of a picture [H,W,3] in YUV 4:2:0, twice as fast as FFmpeg. An odd side repeats its last pixels."""
-    height, width = picture.shape[:2]
+def _to_yuv(image: Bytes) -> av.VideoFrame:
+    """Convert an RGB image [H,W,3] to YUV 4:2:0, twice as fast as FFmpeg. An odd side is padded by repetition."""
+    height, width = image.shape[:2]
     if height % 2 or width % 2:
-        picture = np.asarray(cv2.copyMakeBorder(picture, 0, height % 2, 0, width % 2, cv2.BORDER_REPLICATE))
-    planes = np.asarray(cv2.cvtColor(picture, cv2.COLOR_RGB2YUV_I420), np.uint8)
-    # That takes the colour of one pixel in four, which would break thin outlines.
-    halved = cv2.resize(picture, None, fx=0.5, fy=0.5, interpolation=cv2.INTER_AREA)
-    planes[len(picture) :].reshape(2, *halved.shape[:2])[:] = cv2.split(cv2.transform(halved, _TO_CHROMA))[:2]
+        image = np.asarray(cv2.copyMakeBorder(image, 0, height % 2, 0, width % 2, cv2.BORDER_REPLICATE))
+    planes = np.asarray(cv2.cvtColor(image, cv2.COLOR_RGB2YUV_I420), np.uint8)
+    # OpenCV takes the chroma of one pixel in four, which would break thin outlines. Replace it with their mean.
+    halved = cv2.resize(image, None, fx=0.5, fy=0.5, interpolation=cv2.INTER_AREA)
+    planes[len(image) :].reshape(2, *halved.shape[:2])[:] = cv2.split(cv2.transform(halved, _TO_CHROMA))[:2]
     return av.VideoFrame.from_numpy_buffer(planes, format="yuv420p")
 
 
 class VideoWriter(ExitStack):
-    """Writes pictures as a video for browsers, with memory that does not grow with its length.
+    """Streams images into a video for browsers, with memory that does not grow with its length.
 
     The file appears under its name only when it is complete; after an exception inside ``with`` it does not appear.
-    Another thread encodes a picture while the caller draws the next.
+    A background thread encodes each image while the caller draws the next.
 
     Args:
         path: the file to write, ending in ``.webm``.
         fps: frames per second of the clip; None if unknown.
-        times_s: when each of the pictures was taken, if they are not evenly spaced.
+        times_s: the acquisition time of each image, if they are not evenly spaced.
     """
 
     def __init__(self, path: Path, fps: float | None = None, *, times_s: Sequence[float] = ()) -> None:
@@ -96,12 +97,12 @@ class VideoWriter(ExitStack):
         self._stamps = shown_times(times_s, fps)
         self._encode: Callable[[av.VideoFrame], None] | None = None
 
-    def append(self, picture: Bytes) -> None:
-        """Append a picture, uint8 [H,W,3]; all must have one size."""
-        frame = _to_yuv(picture)
+    def append(self, image: Bytes) -> None:
+        """Append an image, uint8 [H,W,3]; all must have one size."""
+        frame = _to_yuv(image)
         if self._stamps:
             frame.pts = self._stamps[self.frames]
-            frame.time_base = _TICK
+            frame.time_base = _TIME_BASE
         self._encode = self._encode or self.enter_context(self._open(frame.height, frame.width))
         self._encode(frame)
         self.frames += 1
@@ -117,14 +118,14 @@ class VideoWriter(ExitStack):
             ThreadPoolExecutor(1, "medvid-encoder") as thread,
         ):
             rate = Fraction(self.fps).limit_denominator(1001)
-            stream = container.add_stream("libvpx", rate=rate, options=dict(_ENCODER))
+            stream = container.add_stream("libvpx", rate=rate, options=dict(_ENCODER_OPTIONS))
             codec = stream.codec_context
             codec.height = height
             codec.width = width
             codec.pix_fmt = "yuv420p"
             codec.thread_count = 1  # further ones spin while they wait for each other
             if self._stamps:
-                codec.time_base = _TICK
+                codec.time_base = _TIME_BASE
             encoding = thread.submit(lambda: None)
 
             def encode(frame: av.VideoFrame | None) -> None:

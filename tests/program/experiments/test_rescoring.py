@@ -177,7 +177,7 @@ def test_a_stopped_run_goes_on_as_it_began_and_is_then_scored_as_asked(trained, 
 def test_evaluate_pools_the_folds_and_goes_on_after_a_stop(trained, steps, monkeypatch):
     files = read_files("cv")
     with monkeypatch.context() as patch:
-        patch.setattr("medvid.experiments.cv.evaluating.pool", interrupt)
+        patch.setattr("medvid.experiments.cv.evaluating.pool_folds", interrupt)
         with pytest.raises(KeyboardInterrupt):
             medvid.evaluate("cv", metrics=["dice", "hd95"], by="group")
     result = medvid.evaluate("cv", metrics=["dice", "hd95"], by="group")

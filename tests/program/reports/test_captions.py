@@ -11,8 +11,8 @@ from medvid.evaluation.scorer import Scorer
 from medvid.prediction.colours import palette
 from medvid.reports.html import read_report
 from medvid.reports.overlay import write_overlays
-from medvid.reports.render.captionbox import Captions, cut, wrapped
-from medvid.reports.render.captions import draw_captioned, lines, still, tracks
+from medvid.reports.render.captionbox import Captions, truncate_text, wrap_text
+from medvid.reports.render.captions import draw_captioned, draw_captioned_strip, list_caption_lines, tracks
 from medvid.reports.render.draw import font
 from medvid.settings.evaluation import EvaluateConfig
 from medvid.system.progress import Progress
@@ -56,18 +56,18 @@ def colours(image):
     ],
 )
 def test_words(spec, found, said):
-    assert lines(found, [spec]) == said
+    assert list_caption_lines(found, [spec]) == said
 
 
 @pytest.mark.slow
 def test_text_is_wrapped_to_the_width():
     text = "order: physiologic (0.55), truly " + "x" * 90 + "\n\tend"
-    rows = wrapped(text, 150)
+    rows = wrap_text(text, 150)
     assert len(rows) > 2
     assert all(font(12).getlength(row) <= 150 for row in rows)
     assert rows[0].startswith("order:")
     assert rows[-1] == "end"
-    assert cut("é Ω Я" * 99, 60).endswith("…")
+    assert truncate_text("é Ω Я" * 99, 60).endswith("…")
 
 
 def test_letters_beyond_ascii_are_drawn():
@@ -135,7 +135,7 @@ def test_narrow_videos_have_room_for_words(tmp_path, size):
     clip = make_grey_clip(tmp_path, size, 2)
     (drawn,) = draw_captioned(clip, found, spec, [0], max(size))
     assert drawn.shape[1] >= 256
-    assert still(clip, found, spec, [0, 1]).width >= 256
+    assert draw_captioned_strip(clip, found, spec, [0, 1]).width >= 256
 
 
 @pytest.mark.usefixtures("readers")
@@ -143,7 +143,8 @@ def test_captioned_frames_and_their_still():
     clip, found = make_case(frames=9), case(0, np.linspace(0, 1, 9), frames=np.arange(9) > 5)
     outputs = [output("anomaly", ("stall",))]
     assert len(list(draw_captioned(clip, found, outputs, range(9), 512))) == 9
-    assert still(clip, found, outputs, range(9)).width == 5 * 287 + 4 * 4  # five frames, seven times as large
+    # five frames, seven times as large
+    assert draw_captioned_strip(clip, found, outputs, range(9)).width == 5 * 287 + 4 * 4
 
 
 @pytest.mark.usefixtures("readers")

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid.reports.crops import SHOWN, write_crops
+from medvid.reports.crops import MAX_SHOWN_CROPS, write_crops
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case, Source
 
@@ -36,7 +36,7 @@ def rows(folder):
 
 def test_table_and_picture(tmp_path):
     """The source of each box is named; the first cases are drawn, what is left out darkened."""
-    cases = [write_case(tmp_path / "data" / f"c{i}", mask=i != 1) for i in range(SHOWN + 1)]
+    cases = [write_case(tmp_path / "data" / f"c{i}", mask=i != 1) for i in range(MAX_SHOWN_CROPS + 1)]
     write_crops(tmp_path / "out", cases, "auto", Progress(enabled=False))
     found = rows(tmp_path / "out")
     assert [row["case_id"] for row in found] == [case.case_id for case in cases]
@@ -104,7 +104,7 @@ def test_an_ill_sized_fan_mask_is_refused_before_training(refused, vtus, tmp_pat
 @pytest.mark.slow
 def test_a_run_shows_its_first_cases_once(medvid, vtus, tmp_path, monkeypatch):
     """Other processes wait meanwhile, so that neither a large data set nor going on may take long."""
-    monkeypatch.setattr("medvid.reports.show.SHOWN", 2)
+    monkeypatch.setattr("medvid.reports.show.MAX_SHOWN_CROPS", 2)
     run = tmp_path / "run"
     words = ("preset=tiny", "train.max_steps=0", "evaluate.overlays=0", "clip.fan_crop=estimate")
     medvid("--model", "unet", "--data", vtus(), *words, "--out", run)

@@ -12,7 +12,7 @@ from medvid.reports.summary import describe_frames_alone
 
 
 def unfolded(run_files, drawn):
-    page = write_report(read_run(run_files.write()).with_answers([], [np.diag(drawn)])).read_text("utf-8")
+    page = write_report(read_run(run_files.write()).with_predictions([], [np.diag(drawn)])).read_text("utf-8")
     return " ".join(re.sub("<[^>]*>", " ", page.partition("<body>")[2].partition("<details>")[0]).split())
 
 

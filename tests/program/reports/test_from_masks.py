@@ -7,7 +7,7 @@ import pytest
 
 from medvid.formatting import metric_name
 from medvid.reports.html import read_report
-from medvid.reports.result_tables import NEUTRAL
+from medvid.reports.result_tables import UNDIRECTED_SUFFIXES
 
 from .test_html import checked
 
@@ -87,4 +87,4 @@ def test_a_distance_is_said_with_its_unit(run_files, unit):
 
 
 def test_a_correlation_has_no_arrow_of_its_metric():
-    assert {"correlation", "true", "predicted"} <= set(NEUTRAL)
+    assert {"correlation", "true", "predicted"} <= set(UNDIRECTED_SUFFIXES)

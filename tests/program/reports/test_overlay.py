@@ -19,7 +19,7 @@ from medvid.prediction.drawing import contour, resize_image, with_prediction
 from medvid.prediction.outcome import Prediction
 from medvid.prediction.results import Predicted
 from medvid.prediction.writing import write_masks
-from medvid.reports.overlay import shown_frames, still_frames, write_overlays, write_predicted
+from medvid.reports.overlay import choose_report_frames, choose_still_frames, write_overlays, write_predicted
 from medvid.reports.render.draw import fitted_size
 from medvid.reports.render.video import VideoWriter, shown_fps
 from medvid.settings.evaluation import EvaluateConfig
@@ -105,8 +105,8 @@ def test_a_shrunk_frame_averages_fine_stripes():
 def test_sizes():
     assert fitted_size(112, 112, 256) == (336, 336)
     assert fitted_size(300, 500, 256) == (300, 500)
-    assert fitted_size(1080, 1920, 256, longest=512) == (288, 512)
-    assert fitted_size(10, 1000, 256, longest=512) == (5, 512)
+    assert fitted_size(1080, 1920, 256, max_side=512) == (288, 512)
+    assert fitted_size(10, 1000, 256, max_side=512) == (5, 512)
 
 
 # --- video
@@ -218,17 +218,17 @@ def test_names_are_safe_and_unique():
 
 
 def test_shown_frames_reach_the_annotation():
-    assert shown_frames(make_case(frames=10)) == range(10)
-    assert shown_frames(make_case(frames=500)) == range(64)
-    assert shown_frames(make_case(frames=500, labelled=(40, 300))) == range(64)
-    assert shown_frames(make_case(frames=500, labelled=(300, 400))) == range(268, 332)
-    assert shown_frames(make_case(frames=500, labelled=(499,))) == range(436, 500)
+    assert choose_report_frames(make_case(frames=10)) == range(10)
+    assert choose_report_frames(make_case(frames=500)) == range(64)
+    assert choose_report_frames(make_case(frames=500, labelled=(40, 300))) == range(64)
+    assert choose_report_frames(make_case(frames=500, labelled=(300, 400))) == range(268, 332)
+    assert choose_report_frames(make_case(frames=500, labelled=(499,))) == range(436, 500)
 
 
 def test_stills_hold_the_annotated_frames():
-    assert still_frames(make_case(frames=9), range(9)) == [0, 2, 4, 6, 8]
-    assert still_frames(make_case(frames=2), range(2)) == [0, 1]
-    sparse = still_frames(make_case(frames=64, labelled=(11, 40)), range(64))
+    assert choose_still_frames(make_case(frames=9), range(9)) == [0, 2, 4, 6, 8]
+    assert choose_still_frames(make_case(frames=2), range(2)) == [0, 1]
+    sparse = choose_still_frames(make_case(frames=64, labelled=(11, 40)), range(64))
     assert {11, 40} <= set(sparse)
     assert len(sparse) == 5
 

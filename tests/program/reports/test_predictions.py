@@ -6,9 +6,9 @@ import pytest
 
 from medvid.formatting import metric_name
 from medvid.reports.html import read_report
-from medvid.reports.render.figures import few, roc_points, shares_of
+from medvid.reports.render.figures import few, normalise_rows, roc_points
 from medvid.reports.rundata import read_run
-from medvid.reports.tables import metric_lines
+from medvid.reports.tables import group_metric_columns
 from medvid.statistics.agreement import bias_and_half_width
 from medvid.statistics.curves import auroc
 from medvid_standard.catalogue.common import TASKS
@@ -201,7 +201,7 @@ def test_several_numbers(tmp_path, record):
     assert "volume, edv: bias" in words
     assert "volume, esv: bias" in words
     assert "edv, true edv, predicted esv, true esv, predicted" in words
-    lines = metric_lines(read_run(tmp_path))
+    lines = group_metric_columns(read_run(tmp_path))
     assert lines["mae"] == {"": "mae", "edv": "mae/edv", "esv": "mae/esv"}
     assert lines["bland-altman/bias"] == {"edv": "bland-altman/edv/bias", "esv": "bland-altman/esv/bias"}
 
@@ -367,8 +367,8 @@ def test_few_are_evenly_spaced():
 
 
 def test_shares_of_rows():
-    assert shares_of(np.array([[1, 3], [0, 0]]))[0].tolist() == [0.25, 0.75]
-    assert np.isnan(shares_of(np.array([[1, 3], [0, 0]]))[1]).all()
+    assert normalise_rows(np.array([[1, 3], [0, 0]]))[0].tolist() == [0.25, 0.75]
+    assert np.isnan(normalise_rows(np.array([[1, 3], [0, 0]]))[1]).all()
 
 
 def test_agreement_by_hand():

@@ -219,7 +219,7 @@ def test_a_video_is_left_out_if_its_twin_without_outlines_has_no_room(sent, monk
     out = sent.with_name("out")
     rows = list(read_rows(out / "predictions.csv"))[:1]
     room = (out / rows[0]["folder"] / "overlay.webm").stat().st_size
-    monkeypatch.setattr("medvid.reports.gallery.MOST_VIDEO_BYTES", room)
+    monkeypatch.setattr("medvid.reports.gallery.MAX_VIDEO_BYTES", room)
     html = write_gallery(out, rows, {}, single_file=True).read_text("utf-8")
     assert (html.count("<video"), html.count('data-other-src="data:image/jpeg')) == (0, 1)
 
@@ -232,7 +232,7 @@ def test_a_learnt_number_has_the_unit_that_serve_gives():
 
 
 def test_videos_beyond_the_room_in_a_single_file_leave_their_pictures(sent, monkeypatch):
-    monkeypatch.setattr("medvid.reports.gallery.MOST_VIDEO_BYTES", 10)
+    monkeypatch.setattr("medvid.reports.gallery.MAX_VIDEO_BYTES", 10)
     out = sent.with_name("out")
     html = write_gallery(out, list(read_rows(out / "predictions.csv")), {}, single_file=True).read_text("utf-8")
     assert (html.count("<video"), html.count('src="data:image/jpeg')) == (0, 4)

@@ -9,7 +9,7 @@ from markdown_it import MarkdownIt
 
 from medvid.reports.render.latex import escape_tex
 from medvid.reports.render.markdown import escape
-from medvid.reports.render.plots import in_legend, plot
+from medvid.reports.render.plots import escape_legend_label, plot
 from medvid.reports.render.tables import Table, as_markdown, as_plain_text
 from medvid.system.progress import Progress
 
@@ -64,7 +64,7 @@ def test_a_legend_shows_every_name():
 
     def draw(axes):
         for name in names:
-            axes.plot([0, 1], label=in_legend(name))
+            axes.plot([0, 1], label=escape_legend_label(name))
         axes.legend()
 
     texts = [html.unescape(text).lstrip("\u200b") for text in re.findall(r">([^<]+)</text>", plot(draw, "curves"))]

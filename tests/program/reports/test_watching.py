@@ -34,7 +34,11 @@ QUIET = "--disable-gpu --disable-quic --disable-background-networking --disable-
 @pytest.fixture
 def eager(monkeypatch):
     """Update the whole page at every step."""
-    for name, value in {"_DRAWING_SHARE": math.inf, "_WRITING_SHARE": math.inf, "_SOONEST_S": 0}.items():
+    for name, value in {
+        "_DRAWING_TIME_FRACTION": math.inf,
+        "_WRITING_TIME_FRACTION": math.inf,
+        "_MIN_UPDATE_INTERVAL_S": 0,
+    }.items():
         monkeypatch.setattr(live, name, value)
 
 
@@ -175,7 +179,7 @@ def test_burned_in_text_is_never_read_for_the_page(eager, tmp_path, monkeypatch)
 
     def draw_and_end(session, trainer):
         monkeypatch.setattr(ClipPlan, "decode", record)
-        live.TrainingPictures(session).draw()
+        live.TrainingSnapshots(session).draw()
         raise ZeroDivisionError
 
     monkeypatch.setattr("medvid.training.trainer.keep_frames", draw_and_end)

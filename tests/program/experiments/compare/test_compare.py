@@ -23,7 +23,7 @@ from medvid.experiments.compare.cost import Cost, Estimate, Memory, VideoCost
 from medvid.experiments.compare.energy import Energy
 from medvid.experiments.compare.grouping import group_seeds, read_groups
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
-from medvid.experiments.compare.page import say_result, write_comparison
+from medvid.experiments.compare.page import log_comparison, write_comparison
 from medvid.experiments.compare.tables import list_tables
 from medvid.experiments.train_many import Contender, check_folders, train_rows
 from medvid.reports.render.latex import escape_tex
@@ -801,7 +801,7 @@ def test_the_console_gives_each_row_one_line_and_says_a_shared_doubt_once(tmp_pa
     runs = [finish(tmp_path / str(n), cases(0.55, 6, seed=n), f"lab/m{n}", record=record) for n in range(3)]
     found = compare(runs, tmp_path / "out")
     with open_console("compare"):
-        say_result(Progress(), found, tmp_path / "out")
+        log_comparison(Progress(), found, tmp_path / "out")
     printed = capsys.readouterr()
     head, *lines, legend = printed.out.strip().splitlines()
     assert head.split() == ["model", "Accuracy", "↑", "difference", "p"]

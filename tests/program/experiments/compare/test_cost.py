@@ -10,14 +10,14 @@ from torch import nn
 from medvid.experiments.compare import cost
 from medvid.experiments.compare.cost import (
     CostSettings,
+    load_first_test_clip,
     measure_cost,
     measure_memory_mib,
-    own_sample,
-    throughput,
+    measure_throughput,
     time_calls,
 )
 from medvid.experiments.compare.operations import count_operations
-from medvid.experiments.compare.whole_video import WholeVideo
+from medvid.experiments.compare.whole_video import VideoBenchmark
 from medvid.prediction.adapting import choosing
 from medvid.prediction.predictor import Predictor
 from medvid_core import load_model
@@ -136,9 +136,9 @@ def sample():
 
 def best_of(model, sample, monkeypatch, clip_mib=1.0, free=100.0, seconds=1e9):
     monkeypatch.setattr(cost, "time", types.SimpleNamespace(perf_counter=lambda: model.now))
-    monkeypatch.setattr(cost, "_free_mib", lambda device: free)
+    monkeypatch.setattr(cost, "_get_free_mib", lambda device: free)
     settings = CostSettings(runs=3, seconds=seconds, batch_sizes=(1, 2, 4, 8))
-    return throughput(model, sample, CPU, settings, clip_mib, clip_s=1.0)
+    return measure_throughput(model, sample, CPU, settings, clip_mib, clip_s=1.0)
 
 
 def test_throughput_is_that_of_the_best_batch(sample, monkeypatch):
@@ -191,10 +191,10 @@ def count_whole_video(medvid, out, *words):
     """Return the operations of a frame of a whole video and of a clip, and the video."""
     medvid(*words, "preset=tiny", "train.max_steps=1", "evaluate.overlays=0", "--out", out)
     predictor = Predictor.load(out, device=CPU)
-    whole = WholeVideo(predictor, out)
+    whole = VideoBenchmark(predictor, out)
     counts = [count_operations(predictor.model, whole).executed for _ in range(2)]
     assert counts[0] == counts[1], "the second pass has found something in a cache"
-    return counts[0] / whole.frames, operations(predictor.model, collate([own_sample(out)])).executed, whole
+    return counts[0] / whole.frames, operations(predictor.model, collate([load_first_test_clip(out)])).executed, whole
 
 
 @pytest.mark.slow
@@ -235,7 +235,7 @@ def square_layer():
 def test_memory_is_the_weights_and_the_peak_of_the_tensors():
     """Three layers of 1 MiB, and two of their outputs of 2 MiB at a time, whatever else the process holds."""
     model = OfVideo(nn.Sequential(square_layer(), square_layer(), square_layer()))
-    run = cost.caller(model, {"video": torch.zeros(1024, 512)}, CPU)
+    run = cost.make_inference_call(model, {"video": torch.zeros(1024, 512)}, CPU)
     assert measure_memory_mib(model, run, CPU) == 3 + 2 * 2
     held = torch.ones(2**22)
     assert measure_memory_mib(model, lambda: (run(), held[0]), CPU) == 3 + 2 * 2
@@ -257,4 +257,4 @@ def test_the_weights_of_another_network_count_once(is_kept):
 
 def test_a_run_whose_configuration_is_gone_is_refused(tmp_path):
     with pytest.raises(ConfigError, match=r"There is no configuration file .*config\.yaml"):
-        own_sample(tmp_path)
+        load_first_test_clip(tmp_path)

@@ -177,12 +177,12 @@ def test_relatives_get_one_plan_that_suits_the_most_costly(monkeypatch, tmp_path
         assert plan(rows[::-1], tmp_path)[1] == together
         assert together["ours"] == together["base"] | {"optimizer.lr": 0.0321}
         assert together["base"] != alone["base"]
-        measured = planned[0].settled.plan.timings["rehearsals"][0]["measured"]
+        measured = planned[0].plan_and_weights.plan.timings["rehearsals"][0]["measured"]
         assert measured == pytest.approx({"training_s": 0.2, "clip_gb": 0.02}, rel=0.2)
 
         begun = tmp_path / "base/seed0"
         begun.mkdir(parents=True)
-        write_json(begun / StoredRun.RECORD, {"format": 2, "plan": planned[0].settled.plan.to_dict()})
+        write_json(begun / StoredRun.RECORD, {"format": 2, "plan": planned[0].plan_and_weights.plan.to_dict()})
         monkeypatch.setattr("medvid.planning.planner.assess", pytest.fail)
         assert plan((Row("added", model="heavy"), rows[0]), tmp_path)[1]["added"] == together["base"]
 
@@ -191,7 +191,7 @@ def test_relatives_get_one_plan_that_suits_the_most_costly(monkeypatch, tmp_path
 def test_rows_that_0_8_0_has_begun_keep_their_plans_and_the_clips_of_the_first(tmp_path):
     rows = (Row("base", model="unet"), Row("ours", {"optimizer.lr": 0.0321}, "unet"))
     planned, before = plan(rows, tmp_path, "train.measure=false")
-    first = planned[0].settled.plan
+    first = planned[0].plan_and_weights.plan
     without_clips = [  # the later rows were given these as settings
         replace(choice, settings={key: value for key, value in choice.settings.items() if key != "clip.frames"})
         for choice in first.choices

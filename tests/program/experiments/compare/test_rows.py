@@ -150,7 +150,7 @@ def test_a_table_of_costs_trains_nothing_and_keeps_its_rows(medvid, offer, monke
     offer(Table(summary="memory", rows=(Row("short"),), costs_only=True))
     words = ("compare", "--models", "unet", "--table", "lab", *PHANTOM, "--out", tmp_path)
     medvid(*words)
-    monkeypatch.setattr(untrained, "_measure_apart", pytest.fail)
+    monkeypatch.setattr(untrained, "_measure_in_subprocess", pytest.fail)
     medvid(*words)
     (row,) = read_rows(tmp_path / "comparison.csv")
     assert float(row["training, MiB"]) > float(row["inference, MiB"]) > 0

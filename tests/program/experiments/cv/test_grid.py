@@ -2,7 +2,7 @@
 
 import pytest
 
-from medvid.experiments.cv.grid import Point, check_alike, points_of, split_values
+from medvid.experiments.cv.grid import GridPoint, check_points_comparable, points_of, split_values
 from medvid.settings.composition import compose
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry
@@ -95,11 +95,11 @@ ALONE = ("clip.size=[32,32]", "clip.size=[48,48]")
 )
 def test_points_that_are_judged_by_different_things_are_refused(values, same, text):
     """Whatever sets them: a preset may set any of these."""
-    points = [Point(name, (value,)) for name, value in zip("ab", values, strict=True)]
+    points = [GridPoint(name, (value,)) for name, value in zip("ab", values, strict=True)]
     composed = [compose(registry(), "unet", None, [*same, *point.words]) for point in points]
     if not text:
-        check_alike(points, composed)
+        check_points_comparable(points, composed)
         return
     with pytest.raises(ConfigError) as info:
-        check_alike(points, composed)
+        check_points_comparable(points, composed)
     assert text in str(info.value)

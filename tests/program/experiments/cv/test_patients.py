@@ -7,7 +7,7 @@ import pytest
 
 from medvid import create_metric
 from medvid.evaluation.decisions import class_results, ranked_results
-from medvid.experiments.cv.patients import averaged, of_patients
+from medvid.experiments.cv.patients import average_by_patient, select_patient_metrics
 from medvid.testing.parity import read_values
 from medvid_core.metrics import confusion
 from medvid_core.specs import OutputSpec
@@ -60,7 +60,7 @@ def test_which_class_is_positive_changes_precision_and_f1(golden):
 def test_patients_are_scored_as_published(golden):
     """The mean probability of a patient's clips."""
     output, cases = clips(golden)
-    patients, left_out = averaged(cases, (output,))
+    patients, left_out = average_by_patient(cases, (output,))
     assert (len(patients), left_out) == (8, {})
     assert_published(output, patients, golden["per_patient_mean_prob"])
 
@@ -102,7 +102,7 @@ def test_numbers_are_averaged_and_unclear_truths_left_out():
         scored("2", "p", ef=([60], [50]), view=([0.9, 0.1], 1), phase=(frames, None)),
         scored("3", "q", ef=([70], None), view=([0.2, 0.8], 1), phase=(frames, None)),
     ]
-    patients, left_out = averaged(cases, outputs)
+    patients, left_out = average_by_patient(cases, outputs)
     assert [(case.case_id, case.group_id) for case in patients] == [("p", "p"), ("q", "q")]
     assert [case.predicted["ef"].tolist() for case in patients] == [[55], [70]]
     assert patients[0].true["ef"].tolist() == [45]
@@ -112,7 +112,7 @@ def test_numbers_are_averaged_and_unclear_truths_left_out():
         "view": "cases of one patient differ in it (e.g. those of 'p')",
     }
     accuracy = create_metric("accuracy", outputs[1:2])
-    assert of_patients([accuracy], list(left_out)) == []
-    narrowed = of_patients([accuracy], ["phase"])
+    assert select_patient_metrics([accuracy], list(left_out)) == []
+    narrowed = select_patient_metrics([accuracy], ["phase"])
     assert [output.name for output in narrowed[0].outputs] == ["view"]
     assert accuracy.outputs == outputs[1:2]

@@ -16,10 +16,10 @@ from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.tables import write_tables
 from medvid.experiments.compare.compare import compare
 from medvid.experiments.compare.grouping import check_comparable
-from medvid.experiments.cv.folds import Divided
+from medvid.experiments.cv.folds import FoldedData
 from medvid.experiments.cv.joining import join_folds
 from medvid.experiments.cv.page import write_cv
-from medvid.experiments.cv.pooled import pool
+from medvid.experiments.cv.pooled import pool_folds
 from medvid.statistics.curves import auroc
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.inference.answers import case_columns
@@ -97,7 +97,7 @@ def found(tmp_path_factory):
     out = tmp_path_factory.mktemp("pooled")
     runs = [read_finished(finish(out / f"fold{fold}", fold, cases(fold))) for fold in range(2)]
     folds = Folds(test=tuple(tuple(run.tested) for run in runs), val=(("v",), ("v",)), imbalance=0.1)
-    result = pool(runs, Divided(folds), out, 100)
+    result = pool_folds(runs, FoldedData(folds), out, 100)
     write_cv(result)
     return out, result
 
@@ -182,7 +182,7 @@ def test_evaluations_that_are_all_the_same_choose_nothing(tmp_path, second, epoc
     assert read_finished(directory).best_epoch == epoch
     run = read_finished(directory)
     folds = Folds(test=(tuple(run.tested), ("z",)), val=(("v",), ("v",)))
-    notes = list(map(str, pool([run], Divided(folds), tmp_path, 100).notes))
+    notes = list(map(str, pool_folds([run], FoldedData(folds), tmp_path, 100).notes))
     assert ("Fold 0: validation cases chose no checkpoint; no evaluation was better than another." in notes) is (
         epoch is None
     )
@@ -219,7 +219,7 @@ def test_what_was_left_out_and_noted_is_told(tmp_path):
     contents = {name: Content(frozenset({"gait: healthy"})) for name in runs[0].tested}
     contents[runs[1].tested[0]] = Content(frozenset({"gait: ill"}))
     lost = {"lost": frozenset({"gait: healthy"}), "lost1": frozenset({"gait: healthy"})}
-    notes = list(map(str, pool(runs, Divided(folds, contents, lost), tmp_path, 100).notes))
+    notes = list(map(str, pool_folds(runs, FoldedData(folds, contents, lost), tmp_path, 100).notes))
     assert "3 case(s) are left out (2 × gait: healthy): they cannot be used, e.g. 'lost': no person is seen." in notes
     assert "All folds: patient names 4 for 9 cases." in notes
     assert "Fold 0: no test case holds gait: ill; its own values say nothing about that." in notes
@@ -234,7 +234,7 @@ def test_an_epoch_that_nothing_chose_is_not_said_to_be_chosen(tmp_path):
         run.splits["val"].clear()
         runs.append(run)
     folds = Folds(test=tuple(tuple(run.tested) for run in runs), val=((), ()))
-    write_cv(pool(runs, Divided(folds), tmp_path, 100))
+    write_cv(pool_folds(runs, FoldedData(folds), tmp_path, 100))
     text = (tmp_path / "cv.md").read_text("utf-8")
     assert "In no fold did validation cases choose an epoch." in text
     assert "The epoch was chosen by" not in text
@@ -247,7 +247,7 @@ def test_what_holds_for_all_folds_is_said_once(tmp_path):
         run.record["best"] = {}
     for run in runs[:2]:
         run.splits["test"].append("unreadable")
-    notes = [str(note) for note in pool(runs, Divided(folds), tmp_path, 100).notes]
+    notes = [str(note) for note in pool_folds(runs, FoldedData(folds), tmp_path, 100).notes]
     assert notes == [
         "Fold 0 and Fold 1: 1 test case(s) were not scored, e.g. 'unreadable'.",
         "All folds: validation cases chose no checkpoint; no evaluation was better than another.",

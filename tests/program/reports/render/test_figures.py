@@ -3,13 +3,13 @@
 import numpy as np
 
 from medvid.reports.render import figures
-from medvid.reports.render.figures import confusion_plot, in_one_unit
+from medvid.reports.render.figures import confusion_plot, format_counts
 
 
 def test_counts_share_a_unit():
     """Whole numbers with thousands separators; all in thousands where one would be too long; 0 is a number."""
-    assert in_one_unit(np.array([[137_000, 11_862], [0, 7]])) == ([["137,000", "11,862"], ["0", "7"]], "")
-    assert in_one_unit(np.array([[12_345_678, 11_862], [0, 7]])) == (
+    assert format_counts(np.array([[137_000, 11_862], [0, 7]])) == ([["137,000", "11,862"], ["0", "7"]], "")
+    assert format_counts(np.array([[12_345_678, 11_862], [0, 7]])) == (
         [["12,346", "12"], ["0", "< 0.5"]],
         " (counts in thousands)",
     )
