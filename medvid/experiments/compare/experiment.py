@@ -94,7 +94,7 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
             check_same_design(folder, options.folds)
             rows = plan_contenders(table, models, request, folder, options.folds or 0)
             trackers = compose_first(rows, request.data).config.train.trackers
-            check_model = external_data.check_before_training if external_data else lambda info, composed: None
+            check_model = external_data.check_before_training if external_data else lambda info, resolved: None
             if options.folds:
                 cv_options = CvOptions(folds=options.folds, resamples=options.resamples)
                 runs = cross_validate_rows(rows, request.data, options.seeds, cv_options, folder, progress, check_model)

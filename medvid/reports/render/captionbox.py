@@ -76,7 +76,7 @@ class Captions:
     """The text and the tracks (per-frame predictions) of a case, drawn once. `at` adds the cursor for each frame.
 
     Args:
-        words: lines of text; long ones are wrapped.
+        text_lines: lines of text; long ones are wrapped.
         tracks: curves and bands drawn below the text.
         width: in pixels.
         scale: scale of letters and heights.
