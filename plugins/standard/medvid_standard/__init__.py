@@ -1,24 +1,25 @@
 """The components that most runs need: data sets, formats, tasks, losses, metrics, a U-Net and further commands.
 
-This package is a plugin like any other. Start with ``plugin.py``, which answers medvid's hooks and names the code
-behind each. Its long lists of data sets, models, losses and metrics are in ``catalogue/``. The rest has three parts.
+This package is a plugin like any other. Start with ``plugin.py``, which implements medvid's hooks and refers to the
+code behind each. Its long lists of data sets, models, losses and metrics are in ``catalogue/``. The rest falls into
+three groups.
 
 Components:
 
-- ``tasks/``, ``losses/`` and ``metrics/`` define what a model answers, what it learns from, and how it is scored.
-- ``unet/`` and ``baselines/`` are what a video model has to beat. ``pretrained.py`` lists published image encoders.
-- ``layers/`` has parts of networks. ``prepare/`` preprocesses whole videos once, and caches them and the features of
-  frozen encoders. ``prompts/`` follows what a user has marked through a video.
-- ``trackers.py`` tells experiment trackers about a run. ``render/`` gives authors the helpers for text and plots.
+- ``tasks/``, ``losses/`` and ``metrics/`` define what a model predicts, how it is trained, and how it is scored.
+- ``unet/`` and ``baselines/`` are the baselines for video models. ``pretrained.py`` lists published image encoders.
+- ``layers/`` has building blocks of networks. ``prepare/`` preprocesses whole videos once, and caches them and the
+  features of frozen encoders. ``prompts/`` propagates a user's points, boxes and masks through a video.
+- ``trackers.py`` logs a run to experiment trackers. ``render/`` gives plugin authors helpers for text and plots.
 
 Data:
 
-- ``datasets/`` lists the cases in a user's files. ``datasets/layouts/`` knows layouts of folders,
-  ``datasets/manifest_parts/`` reads a table of clips, and ``datasets/manifest_parts/events/`` reads what is marked in
-  time. ``datasets/masks/`` gives each frame its mask.
+- ``datasets/`` lists the cases in a user's files. ``datasets/layouts/`` reads folder layouts,
+  ``datasets/manifest_parts/`` reads a table of clips, and ``datasets/manifest_parts/events/`` reads temporal
+  annotations. ``datasets/masks/`` matches masks to frames.
 - ``annotations/`` reads and writes the files of annotation tools. ``annotated.py`` reads the folder of ``annotate``.
 - ``formats/`` reads DICOM, NIfTI and NRRD, ``tables/`` reads CSV and Excel, and ``shards/`` reads and writes tar files.
-- ``phantoms/`` draws synthetic videos. ``limits.py`` limits the sizes of inputs.
+- ``phantoms/`` generates synthetic videos. ``limits.py`` limits the sizes of inputs.
 
 Commands:
 

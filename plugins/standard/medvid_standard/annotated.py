@@ -5,7 +5,7 @@ found by its relative path::
 
     annotated.json              that path, how it is read, the classes, and a folder name for each video
     masks/VIDEO/000012.png      the class of each pixel of frame 12, counted from 0
-    masks/VIDEO/record.json     which frames a person drew, and which a model labelled
+    masks/VIDEO/record.json     which frames a person annotated, and which a model labelled
 """
 
 from __future__ import annotations
@@ -45,22 +45,22 @@ if TYPE_CHECKING:
     from medvid_standard.annotations import AnnotatedVideo
     from medvid_standard.prompts.read import Prompt
 
-__all__ = ["HEAD", "LEFT_OUT", "AnnotatedFolder"]
+__all__ = ["HEAD", "INCOMPLETE_MASKS_WARNING", "AnnotatedFolder"]
 
 FORMAT = 1
 HEAD = "annotated.json"
 LAYOUT = "the folder that medvid-run annotate wrote"
-LEFT_OUT = Remark(
+INCOMPLETE_MASKS_WARNING = Remark(
     "doubt",
     "the masks that were made without a class are left out, because other frames show it",
     code="incomplete_masks",
 )
-_STALE = "drawings have changed since the masks were spread: repeat medvid-run annotate"
+_STALE_MASKS_NOTE = "drawings have changed since the masks were spread: repeat medvid-run annotate"
 
 
 @dataclass(frozen=True, kw_only=True)
 class AnnotatedConfig:
-    """Where the videos are.
+    """The location of the annotated videos.
 
     Attributes:
         videos: the folder or file that was annotated, if it has been moved without its masks.
@@ -72,7 +72,7 @@ class AnnotatedConfig:
 
 
 class KnownVideo(TypedDict):
-    """How a video of the source is recognised: by its id or, if that has changed, by the fingerprint of its content."""
+    """The identity of a source video: its id and, in case that changes, the fingerprint of its content."""
 
     case_id: str
     recording: str
@@ -80,23 +80,23 @@ class KnownVideo(TypedDict):
 
 @dataclass
 class AnnotatedFolder:
-    """The masks of some videos, and where those videos are.
+    """An output folder of ``annotate``: the masks of some videos, and the location of those videos.
 
     Attributes:
         path: the folder.
         source: the folder or file that was annotated.
-        settings: the words ``dataset.KEY=VALUE`` with which it is read.
-        prompts: a file of prompts for it.
-        classes: their names, without the background; the first has the value 1 in masks.
+        settings: the overrides ``dataset.KEY=VALUE`` with which the source is read.
+        prompts: a file of prompts (points, boxes, masks) for the source.
+        classes: the class names, without the background; the first has the value 1 in masks.
         model: the ``weights`` and the ``image_size`` that were last chosen; a path is saved as a relative one.
         videos: each video, by the name of its folder of masks.
-        added: the classes that were added here. They are unknown on the frames that are drawn in the source.
-        renamed: each name that a class had before → its name now. A model may still know it by that.
+        added: the classes that were added here. They are unknown on the frames that the source itself annotates.
+        renamed: each former class name → its current name. A model may still use the former one.
         named: the classes that the source or the prompts name, once these have been read; it is not saved.
         default_stills: the value of ``dataset.stills`` unless the settings give one. It keeps the videos of an older
             folder as they were: false up to release 0.6.0, and ``by-name`` in 0.7.0.
-        keeps_folders: whether `list_source` has found that folders of several recordings were annotated whole; it is
-            not saved.
+        keeps_folders: whether `list_source` has found that folders of several recordings were each annotated as one
+            video; it is not saved.
     """
 
     path: Path
@@ -114,41 +114,41 @@ class AnnotatedFolder:
 
     @classmethod
     def open(cls, path: Path) -> AnnotatedFolder | None:
-        """Return the folder as it was saved; None if it is no such folder.
+        """Load a saved folder; return None if ``annotate`` did not write it.
 
         Raises:
-            DataError: its head is damaged, or of a later version.
+            DataError: ``annotated.json`` is damaged, or of a later version.
         """
         if not can_read(path):
             return None
         path = path.resolve()
-        head = upgraded("annotated", read_json(path / HEAD), FORMAT, path / HEAD, DataError)
+        header = upgraded("annotated", read_json(path / HEAD), FORMAT, path / HEAD, DataError)
         try:
-            return cls._from_head(path, head)
+            return cls._from_header(path, header)
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise DataError(f"{path / HEAD} is damaged ({error!r}). Restore it from a copy.") from error
 
     @classmethod
-    def _from_head(cls, path: Path, head: dict[str, Any]) -> AnnotatedFolder:
+    def _from_header(cls, path: Path, header: dict[str, Any]) -> AnnotatedFolder:
         folder = cls(
             path,
-            source=(path / head["source"]).resolve(),
-            settings=list(map(str, head["settings"])),
-            prompts=(path / head["prompts"]).resolve() if head["prompts"] else None,
-            classes=list(map(str, head["classes"])),
-            model=dict(head["model"]),
-            added=list(map(str, head.get("added", ()))),
-            renamed={str(old): str(new) for old, new in head.get("renamed", {}).items()},
+            source=(path / header["source"]).resolve(),
+            settings=list(map(str, header["settings"])),
+            prompts=(path / header["prompts"]).resolve() if header["prompts"] else None,
+            classes=list(map(str, header["classes"])),
+            model=dict(header["model"]),
+            added=list(map(str, header.get("added", ()))),
+            renamed={str(old): str(new) for old, new in header.get("renamed", {}).items()},
         )
         weights = str(folder.model.get("weights"))
         if weights.startswith(("./", "../")):
             folder.model["weights"] = os.path.normpath(path / weights)  # not resolved: a link keeps its name
-        for name, video in head["videos"].items():
+        for name, video in header["videos"].items():
             (safe_name,) = safe_names([name])
             folder.videos[safe_name] = KnownVideo(case_id=str(video["case_id"]), recording=str(video["recording"]))
-        if not head.get("knows_stills"):
+        if not header.get("knows_stills"):
             folder.default_stills = False
-        elif not head.get("compares_pictures"):
+        elif not header.get("compares_pictures"):
             folder.default_stills = "by-name"
         return folder
 
@@ -157,9 +157,11 @@ class AnnotatedFolder:
         model = dict(self.model)
         weights = Path(str(model.get("weights", "")))
         if weights.is_absolute():
-            place = self._relative(weights)  # its dots tell it from a published name
-            model["weights"] = place if place.startswith("../") or Path(place).is_absolute() else f"./{place}"
-        head = {
+            location = self._relative(weights)
+            # The leading dots distinguish a relative path from the name of published weights.
+            is_clearly_a_path = location.startswith("../") or Path(location).is_absolute()
+            model["weights"] = location if is_clearly_a_path else f"./{location}"
+        header = {
             "format": FORMAT,
             "source": self._relative(self.source),
             "prompts": self.prompts and self._relative(self.prompts),
@@ -172,7 +174,7 @@ class AnnotatedFolder:
             "knows_stills": self.default_stills is not False,
             "compares_pictures": self.default_stills is None,
         }
-        write_json(self.path / HEAD, head)
+        write_json(self.path / HEAD, header)
 
     def _relative(self, path: Path) -> str:
         try:
@@ -181,10 +183,10 @@ class AnnotatedFolder:
             return path.as_posix()
 
     @NewData.read_as(None)
-    def _compose_source(self) -> tuple[DatasetSpec, Path, Any]:
+    def _resolve_source(self) -> tuple[DatasetSpec, Path, Any]:
         """Return the source's data set, its folder and its settings; ``annotations`` reads videos in no layout."""
-        words = self.settings if self._has_layout() else ["dataset=annotations", *self.settings]
-        spec, root, config = compose_data(registry(), str(self.source), words)
+        overrides = self.settings if self._has_layout() else ["dataset=annotations", *self.settings]
+        spec, root, config = compose_data(registry(), str(self.source), overrides)
         if spec.name == "annotated":
             raise ConfigError(f"{self.source} was itself written by annotate. To go on with it, leave out --out.")
         if getattr(config, "stills", False) is None:
@@ -193,12 +195,12 @@ class AnnotatedFolder:
 
     def _has_layout(self) -> bool:
         """Whether the settings name the source's data set, or its files show which it is."""
-        if any(word.partition("=")[0] in ("dataset", "dataset.name") for word in self.settings):
+        if any(override.partition("=")[0] in ("dataset", "dataset.name") for override in self.settings):
             return True
         layouts = {spec.name for spec in datasets_for(registry(), self.source) if not spec.generic}
         if not (self.source / "masks").is_dir():  # the layout does not read the boxes of BUV's download
             layouts.discard("buv")
-        # Masks with endings such as _seg are used only on request: the drawings may have been made without them.
+        # Masks with suffixes such as _seg are used only on request: the annotations may have been made without them.
         return bool(layouts - {"videos", "paired"}) or has_mask_files(self.source)
 
     @NewData.read_as(None)  # the folder records how its source is read
@@ -209,20 +211,31 @@ class AnnotatedFolder:
             DataError: there are none, or their layout is damaged.
             ConfigError: several data sets can read the source, or a setting does not fit.
         """
-        spec, root, config = self._compose_source()
+        spec, root, config = self._resolve_source()
         self.keeps_folders = False
         try:
             index = self._list_videos(spec, root, config)
         except DataError:
-            of_whole_folders = self._list_whole_folders(spec, root, config, Index(cases=(), outputs=()))
-            if of_whole_folders is None:
+            whole_folder_index = self._list_whole_folders(spec, root, config, Index(cases=(), outputs=()))
+            if whole_folder_index is None:
                 raise
-            return of_whole_folders
+            return whole_folder_index
         return self._list_whole_folders(spec, root, config, index) or index
 
-    def _list_whole_folders(self, spec: DatasetSpec, root: Path, config: Any, divided: Index) -> Index | None:
-        """List each folder of frames as one video, if masks were drawn on them so: these keep their frame numbers."""
-        if not (missing_count := self._count_missing_videos(divided)):
+    def _list_whole_folders(self, spec: DatasetSpec, root: Path, config: Any, divided_index: Index) -> Index | None:
+        """List each folder of frames as one video, if it was annotated that way, so that frame numbers stay valid.
+
+        Args:
+            spec: the source's data set.
+            root: its folder.
+            config: its settings.
+            divided_index: the usual listing, in which a folder of several recordings is divided into several videos.
+
+        Returns:
+            The new listing, or None unless it finds more of the annotated videos than ``divided_index`` does.
+        """
+        missing_count = self._count_missing_videos(divided_index)
+        if not missing_count:
             return None
         with keep_folders(), suppress(DataError):
             index = self._list_videos(spec, root, config)
@@ -233,11 +246,11 @@ class AnnotatedFolder:
 
     def _count_missing_videos(self, index: Index) -> int:
         """Return how many of ``videos`` a listing lacks, under their given ids and under their pseudonyms."""
-        listed = {case.case_id for case in index.cases}
-        missing = {video["case_id"] for video in self.videos.values()} - listed
-        if any(map(is_pseudonym, missing)):
-            missing.difference_update(pseudonyms("patient", listed))
-        return len(missing)
+        listed_ids = {case.case_id for case in index.cases}
+        missing_ids = {video["case_id"] for video in self.videos.values()} - listed_ids
+        if any(map(is_pseudonym, missing_ids)):
+            missing_ids.difference_update(pseudonyms("patient", listed_ids))
+        return len(missing_ids)
 
     def _list_videos(self, spec: DatasetSpec, root: Path, config: Any) -> Index:
         all_videos: Index | None = resolve(spec.unlabelled)(root, config) if spec.unlabelled else None
@@ -249,24 +262,24 @@ class AnnotatedFolder:
             if all_videos is None:
                 raise
             return all_videos
-        self._refuse_guesses([*annotated.notes, *case_notes(annotated.cases)], config)
+        self._reject_ambiguous_source([*annotated.notes, *case_notes(annotated.cases)], config)
         if all_videos is None and annotated.unannotated:
             all_videos = NewData.list_videos(spec, root, config)
         return annotated if all_videos is None else _add_other_videos(annotated, all_videos)
 
     def read_annotations(self, skipped: dict[str, str]) -> list[AnnotatedVideo] | None:
-        """Return what the source's annotation files say; None if it has another layout. Errors: as in its data set."""
+        """Read the source's annotation files; return None if it has another layout. Errors: as in its data set."""
         from medvid_standard.annotations import dataset
 
-        spec, _, config = self._compose_source()
+        spec, _, config = self._resolve_source()
         if spec.name != "annotations":
             return None
         with keep_folders(self.keeps_folders):
             videos = dataset.list_prompted_videos(self.source, config, skipped)
-        self._refuse_guesses(case_notes(video.case for video in videos), config)
+        self._reject_ambiguous_source(case_notes(video.case for video in videos), config)
         return videos
 
-    def _refuse_guesses(self, notes: Sequence[Note], config: object) -> None:
+    def _reject_ambiguous_source(self, notes: Sequence[Note], config: object) -> None:
         """Refuse an ambiguous source, unless this folder already holds masks of it."""
         if not self.videos:
             refuse_guesses(notes, config)
@@ -280,11 +293,11 @@ class AnnotatedFolder:
         if self.prompts is None:
             return {}
         from medvid.measuring.names import name_key
-        from medvid_standard.prompts.file import entries_in
+        from medvid_standard.prompts.file import read_prompt_entries
         from medvid_standard.prompts.read import read_prompts
 
-        given = (entry.get("class") for entry in entries_in(self.prompts) if isinstance(entry, dict))
-        for name, label in self.match_labels([name for name in given if isinstance(name, str)]).items():
+        class_names = (entry.get("class") for entry in read_prompt_entries(self.prompts) if isinstance(entry, dict))
+        for name, label in self.match_labels([name for name in class_names if isinstance(name, str)]).items():
             if not label and not self.find_label(name) and name_key(name) not in ("", "background"):
                 self.classes.append(name)
         self.classes = self.classes or ["foreground"]
@@ -294,13 +307,19 @@ class AnnotatedFolder:
         """Return the value in masks of the class with this name, however it is spelt; 0 if there is none."""
         from medvid.measuring.names import name_key
 
-        return next((label for label, own in enumerate(self.classes, 1) if name_key(own) == name_key(name)), 0)
+        for label, class_name in enumerate(self.classes, 1):
+            if name_key(class_name) == name_key(name):
+                return label
+        return 0
 
     def match_labels(self, names: Sequence[str]) -> dict[str, int]:
         """Return `find_label` for the classes of a model or a file, which may call a structure by another name."""
         from medvid.measuring.names import match_names
 
-        labels = {name: self.classes.index(own) + 1 for name, own in match_names(set(names), self.classes).items()}
+        labels = {
+            name: self.classes.index(local_name) + 1
+            for name, local_name in match_names(set(names), self.classes).items()
+        }
         return {name: labels.get(name) or self.find_label(name) for name in names}
 
     def output(self) -> OutputSpec:
@@ -309,9 +328,12 @@ class AnnotatedFolder:
         return OutputSpec(name="mask", task="segmentation", classes=classes)
 
     def place(self, cases: Sequence[Case]) -> dict[str, Case]:
-        """Return the cases, with their ``recording``, by the names of their folders; new ones are added to ``videos``.
+        """Assign a mask folder to each case, and add new cases to ``videos``.
 
-        A video that has another id now, because it was renamed or the pseudonym key differs, is known by its content.
+        A video whose id has changed, because it was renamed or the pseudonym key differs, is recognised by its content.
+
+        Returns:
+            The cases, each with the fingerprint ``recording``, by the names of their folders.
         """
         from medvid.cohort.recordings import video_fingerprint
 
@@ -321,8 +343,8 @@ class AnnotatedFolder:
         for name, video in self.videos.items():
             if video["recording"] and video["case_id"] not in ids:
                 by_content.setdefault(video["recording"], []).append(name)
-        taken = {name.casefold() for name in self.videos}  # some file systems ignore case
-        placed = {}
+        used_names = {name.casefold() for name in self.videos}  # some file systems ignore case
+        cases_by_folder = {}
         for case, new_name in zip(cases, safe_names([case.case_id for case in cases]), strict=True):
             recording = video_fingerprint(case)
             if case.case_id in by_id:
@@ -331,23 +353,26 @@ class AnnotatedFolder:
                 name = by_content[recording].pop(0)
             else:
                 name = new_name
-                while name.casefold() in taken:
+                while name.casefold() in used_names:
                     name += "+"
-            taken.add(name.casefold())
+            used_names.add(name.casefold())
             self.videos[name] = KnownVideo(case_id=case.case_id, recording=recording)
-            placed[name] = replace(case, recording=recording)
-        return placed
+            cases_by_folder[name] = replace(case, recording=recording)
+        return cases_by_folder
 
     def mask_file(self, video: str, frame: int) -> Path:
-        """Return where the mask of a frame belongs."""
+        """Return the path of a frame's mask."""
         return self.path / "masks" / video / f"{frame:06d}.png"
 
     def record_file(self, video: str) -> Path:
-        """Return the JSON file with a video's ``recording``, and its ``drawn`` and ``model_labelled`` frames.
+        """Return the path of a video's JSON record, which has these keys.
 
-        Its ``key`` is empty if drawings have changed since; while masks are being replaced, it is ``unfinished``.
-        ``unknown`` lists the classes that nobody had looked for when they were spread. ``unknown_on`` takes its place
-        on frames with a drawing.
+        - ``recording``: the fingerprint of the video.
+        - ``drawn`` and ``model_labelled``: the frames that a person annotated, and those that a model labelled.
+        - ``key``: empty if the manual annotations have changed since the masks were propagated.
+        - ``unfinished``: set while the masks are being replaced.
+        - ``unknown``: the classes that nobody had looked for when the masks were propagated.
+        - ``unknown_on``: replaces ``unknown`` on frames with a manual annotation.
         """
         return self.path / "masks" / video / "record.json"
 
@@ -358,35 +383,35 @@ class AnnotatedFolder:
             DataError: it has none that can be used.
         """
         record = read_json(self.record_file(video))
-        again = f"repeat medvid-run annotate {quoted(self.path)}"
+        advice = f"repeat medvid-run annotate {quoted(self.path)}"
         if record.get("unfinished"):
-            raise DataError(f"its masks are not finished: {again}")
-        drawn = record.get("drawn", [])
-        by_model = record.get("model_labelled", [])
-        if not drawn and not by_model:
+            raise DataError(f"its masks are not finished: {advice}")
+        manual_frames = record.get("drawn", [])
+        model_frames = record.get("model_labelled", [])
+        if not manual_frames and not model_frames:
             raise UnannotatedError("it has no masks yet")
         if record.get("recording") != case.recording:
-            raise DataError(f"the video has changed since its masks were made: {again}")
-        if not _are_frames(drawn) or not _are_frames(by_model):
-            raise DataError(f"{self.record_file(video)} is damaged: remove it, and {again}")
-        labelled = {*drawn, *by_model}
+            raise DataError(f"the video has changed since its masks were made: {advice}")
+        if not _is_frame_list(manual_frames) or not _is_frame_list(model_frames):
+            raise DataError(f"{self.record_file(video)} is damaged: remove it, and {advice}")
+        labelled = {*manual_frames, *model_frames}
         paths = [str(self.mask_file(video, frame)) if frame in labelled else "" for frame in range(case.frames)]
         values = tuple(range(len(self.classes) + 1))
         source = Source(reader="frames", paths=tuple(paths), values=values, ignore=UNLABELLED)
-        unknown, usable = _choose_frames(record, source)
-        if not usable or len(unknown) == len(self.classes):
-            raise DataError(f"each of its masks leaves out a class: accept a frame, and {again}")
-        notes: list[Note] = [] if record.get("key") else [_STALE]
-        for name in (self.classes[label - 1] for label in unknown):
+        unknown_labels, usable_frames = _choose_frames(record, source)
+        if not usable_frames or len(unknown_labels) == len(self.classes):
+            raise DataError(f"each of its masks leaves out a class: accept a frame, and {advice}")
+        notes: list[Note] = [] if record.get("key") else [_STALE_MASKS_NOTE]
+        for name in (self.classes[label - 1] for label in unknown_labels):
             notes.append(f"nobody has looked for {name}, so it is neither learnt as background nor scored")
-        if usable != labelled:
-            notes.append(LEFT_OUT)
+        if usable_frames != labelled:
+            notes.append(INCOMPLETE_MASKS_WARNING)
         return replace(
             case,
             streams={**case.streams, "mask": source},
-            labelled=None if len(usable) == case.frames else tuple(sorted(usable)),
-            model_labelled=tuple(sorted(usable.intersection(by_model))),
-            unknown_classes=tuple(unknown),
+            labelled=None if len(usable_frames) == case.frames else tuple(sorted(usable_frames)),
+            model_labelled=tuple(sorted(usable_frames.intersection(model_frames))),
+            unknown_classes=tuple(unknown_labels),
             notes=(*case.notes, *notes),
         )
 
@@ -395,33 +420,36 @@ def _add_other_videos(annotated: Index, all_videos: Index) -> Index:
     """Return an index that also holds the videos without annotation."""
     ids = {case.case_id for case in annotated.cases}
     sources = {case.streams["video"] for case in annotated.cases}
-    others = [case for case in all_videos.cases if case.case_id not in ids and case.streams["video"] not in sources]
-    if not any(case.split for case in annotated.cases):  # the split is drawn, though unlabelled videos may name one
-        others = [replace(case, split=None) for case in others]
-    now_listed = annotated.unannotated.intersection(case.case_id for case in others)
+    other_cases = [
+        case for case in all_videos.cases if case.case_id not in ids and case.streams["video"] not in sources
+    ]
+    # If the split is sampled at random, the splits that unlabelled videos name must not take effect.
+    if not any(case.split for case in annotated.cases):
+        other_cases = [replace(case, split=None) for case in other_cases]
+    now_listed = annotated.unannotated.intersection(case.case_id for case in other_cases)
     return replace(
         annotated,
-        cases=(*annotated.cases, *others),
+        cases=(*annotated.cases, *other_cases),
         paths={**all_videos.paths, **annotated.paths},
         skipped={name: reason for name, reason in annotated.skipped.items() if name not in now_listed},
         unannotated=annotated.unannotated - now_listed,
     )
 
 
-def _are_frames(value: object) -> bool:
+def _is_frame_list(value: object) -> bool:
     return type(value) is list and all(type(frame) is int for frame in value)
 
 
 def _choose_frames(record: dict[str, Any], masks: Source) -> tuple[list[int], set[int]]:
     """Return the classes that are unknown in a video, and the frames whose masks can be used.
 
-    A class that has been drawn on some frames is known. The masks that were made without it are then left out.
+    A class that is annotated on some frames is known. The masks that were made without it are then excluded.
     """
     unknown_on = {frame: set(record.get("unknown", ())) for frame in record.get("model_labelled", ())}
     unknown_on |= {frame: set() for frame in record.get("drawn", ())}
-    of_drawings = {int(frame): set(labels) for frame, labels in record.get("unknown_on", {}).items()}
-    frames_with_drawing = unknown_on.keys() & of_drawings.keys()
-    unknown_on |= {frame: of_drawings[frame] for frame in frames_with_drawing}
+    unknown_on_manual = {int(frame): set(labels) for frame, labels in record.get("unknown_on", {}).items()}
+    frames_with_drawing = unknown_on.keys() & unknown_on_manual.keys()
+    unknown_on |= {frame: unknown_on_manual[frame] for frame in frames_with_drawing}
     unknown = set[int]().union(*unknown_on.values())
     for frame in frames_with_drawing:
         if unknown:
@@ -435,7 +463,8 @@ def can_read(root: Path) -> bool:
 
 
 def _open_with_videos(root: Path | None, config: AnnotatedConfig) -> AnnotatedFolder:
-    if (folder := AnnotatedFolder.open(require_folder(root, LAYOUT))) is None:
+    folder = AnnotatedFolder.open(require_folder(root, LAYOUT))
+    if folder is None:
         raise DataError(f"{root} has no {HEAD}. Expected: {LAYOUT}.")
     if config.videos:
         folder.source = Path(config.videos).expanduser().resolve()
@@ -460,19 +489,19 @@ def index(root: Path | None, config: AnnotatedConfig) -> Index:
     """
     folder = _open_with_videos(root, config)
     source = folder.list_source()
-    recorded = dict(folder.videos)
-    placed = folder.place(source.cases)
+    recorded_videos = dict(folder.videos)
+    cases_by_folder = folder.place(source.cases)
     listing = Listing(folder.path, LAYOUT, notes=list(source.notes), paths=dict(source.paths))
     cases = []
-    for name, case in placed.items():
+    for name, case in cases_by_folder.items():
         with listing.skipping(case.case_id):
             cases.append(folder.with_masks(name, case))
-    for name, video in recorded.items():
-        if name not in placed and folder.record_file(name).is_file():
+    for name, video in recorded_videos.items():
+        if name not in cases_by_folder and folder.record_file(name).is_file():
             listing.skipped[video["case_id"]] = source.skipped.get(video["case_id"], "its video is no longer there")
     masks = folder.output()
-    of_source = masks_of(source.outputs)
-    if of_source is not None and of_source.mask_classes[1:] == masks.mask_classes[1:]:
-        masks = of_source
-    outputs = (masks, *(output for output in source.outputs if output is not of_source))
+    source_masks = masks_of(source.outputs)
+    if source_masks is not None and source_masks.mask_classes[1:] == masks.mask_classes[1:]:
+        masks = source_masks
+    outputs = (masks, *(output for output in source.outputs if output is not source_masks))
     return replace(listing.make_index(add_healthy(cases, outputs, listing), outputs), synthetic=source.synthetic)

@@ -1,4 +1,4 @@
-"""What every command with a page in the browser needs: a socket, a server that stops cleanly, and no strangers."""
+"""A local web server for commands with a browser page: the socket, access checks, security headers, clean shutdown."""
 
 import ipaddress
 import logging
@@ -31,11 +31,11 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 def stranger(path: str, headers: Mapping[str, str], token: str, loopback: bool = True) -> str:
-    """Return why a request is refused as that of another user, or of another site in the browser; empty if it is not.
+    """Return why a request is rejected, as coming from another user or another site; empty if it is accepted.
 
     Args:
-        path: of the request.
-        headers: of the request, by their names in lower case.
+        path: the request's path.
+        headers: the request's headers, by their names in lower case.
         token: the secret with which the path must begin, as in ``/TOKEN/config``; empty for none. It is no cookie,
             since browsers send those to every port of a host, and so to other users' servers.
         loopback: whether only this machine is served. Other names that resolve to it are then refused too.
@@ -56,22 +56,27 @@ def protective_headers(sources: str, private: bool) -> list[tuple[bytes, bytes]]
 
     Args:
         sources: what the Content-Security-Policy allows beside the page's own files, such as ``blob:``.
-        private: whether the answer must stay out of the browser's cache.
+        private: whether the response must stay out of the browser's cache.
     """
     headers = {
         "content-security-policy": f"default-src 'self' {sources}; frame-ancestors 'none'",
         "referrer-policy": "no-referrer",
         "x-content-type-options": "nosniff",
-    } | ({"cache-control": "no-store"} if private else {})
+    }
+    if private:
+        headers["cache-control"] = "no-store"
     return [(name.encode(), value.encode()) for name, value in headers.items()]
 
 
 def on_stop(handler: Any) -> None:
-    """Set the handler of Ctrl-C, SIGTERM and the end of the terminal."""
+    """Set the signal handler for Ctrl-C, SIGTERM and the closing of the terminal."""
     for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK"):
-        number = getattr(signal, name, None)
-        if number and not (name == "SIGHUP" and signal.getsignal(number) == signal.SIG_IGN):  # nohup
-            signal.signal(number, handler)
+        signal_number = getattr(signal, name, None)
+        if not signal_number:  # not on this operating system
+            continue
+        is_under_nohup = name == "SIGHUP" and signal.getsignal(signal_number) == signal.SIG_IGN
+        if not is_under_nohup:
+            signal.signal(signal_number, handler)
 
 
 def run_server(app: Any, listener: socket.socket, announcement: str) -> None:
@@ -80,7 +85,7 @@ def run_server(app: Any, listener: socket.socket, announcement: str) -> None:
 
     config = uvicorn.Config(app, log_level="warning", ws="none", timeout_graceful_shutdown=1, proxy_headers=False)
     server = uvicorn.Server(config)
-    # open pages never hang up by themselves, and cutting them off is no error
+    # Open pages never close their connections, so cutting them off at shutdown is not an error to log.
     logging.getLogger("uvicorn.error").addFilter(lambda record: not server.should_exit)
     on_stop(server.handle_exit)
     print(printable(announcement), flush=True)

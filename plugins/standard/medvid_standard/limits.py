@@ -1,4 +1,4 @@
-"""The largest inputs that only this package reads; those of the core are in `medvid_core.limits`.
+"""Maximum sizes of the inputs that only this package reads; those of the core are in `medvid_core.limits`.
 
 docs/reference/file-formats.md lists them.
 """
@@ -15,10 +15,10 @@ ANNOTATION_BYTES = 2**30
 """Size of one annotation file, unpacked. COCO's own file of training images has 450 MB."""
 
 UNPACKED_BYTES = 2**32
-"""What a volume, DICOM file or index of shards unpacks to in memory; and all annotation files of one archive."""
+"""Unpacked size in memory of a volume, a DICOM file or an index of shards; also of all annotations in one archive."""
 
 STREAMED_BYTES = 2**38
-"""What an NRRD file unpacks to that is read frame by frame: 24 minutes of colour video in full HD, at 30 Hz."""
+"""Unpacked size of an NRRD file that is read frame by frame: 24 minutes of colour video in full HD, at 30 Hz."""
 
 HEADER_BYTES = 2**26
 """Size of the header of a compressed NIfTI file, with its extensions."""
@@ -31,6 +31,6 @@ PROMPT_POINTS = 2_000
 
 
 def check_bytes(what: str, size: int, limit: int, advice: str) -> None:
-    """Refuse a size past one of these limits; the text of the `DataError` begins with ``what``."""
+    """Raise a `DataError` if a size exceeds one of these limits; its message begins with ``what``."""
     if size > limit:
         raise DataError(f"{what} is larger than the limit of {limit:,} bytes. {advice}")

@@ -1,4 +1,4 @@
-"""What this distribution registers; the long lists are in ``catalogue/``. Imports no torch."""
+"""The hooks that register this package's components; the long lists are in ``catalogue/``. Imports no torch."""
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import (
@@ -24,7 +24,7 @@ MEDVID_FORMERLY = ("medvid-core",)
 @hookimpl
 def medvid_tasks() -> list[TaskSpec]:
     """The tasks that the data sets, losses and metrics here support."""
-    offered = {
+    tasks = {
         "segmentation": ("pixels:Segmentation", "A class for every pixel."),
         "classification": ("clips:Classification", "One of several classes for a video."),
         "multilabel": ("clips:Multilabel", "Any number of labels for a video."),
@@ -37,14 +37,14 @@ def medvid_tasks() -> list[TaskSpec]:
     }
     return [
         TaskSpec(name=name, task=f"medvid_standard.tasks.{reference}", card=Card(summary=summary, code_license=LICENSE))
-        for name, (reference, summary) in offered.items()
+        for name, (reference, summary) in tasks.items()
     ]
 
 
 @hookimpl
 def medvid_readers() -> list[ReaderSpec]:
     """File formats for cines from hospitals and imaging research."""
-    offered = {
+    readers = {
         "dicom": (".dcm .dicom", "DICOM cines, compressed or not."),
         "nifti": (".nii .nii.gz", "NIfTI volumes whose last axis is time."),
         "nrrd": (".nrrd", "NRRD volumes whose last axis is time, and 3D Slicer's sequences."),
@@ -60,14 +60,14 @@ def medvid_readers() -> list[ReaderSpec]:
             located=name == "nifti",
             card=Card(summary=summary, code_license=LICENSE),
         )
-        for name, (suffixes, summary) in offered.items()
+        for name, (suffixes, summary) in readers.items()
     ]
 
 
 @hookimpl
 def medvid_writers() -> list[WriterSpec]:
     """Formats in which people correct predicted masks, or analyse predicted points."""
-    offered = {
+    writers = {
         "cvat": ("cvat_writer:CvatWriter", "Masks as XML that CVAT imports."),
         "coco": ("coco_writer:CocoWriter", "Masks as a COCO file for each video."),
         "nifti": ("nifti_writer:NiftiWriter", "Masks in the geometry of their NIfTI cine."),
@@ -78,14 +78,14 @@ def medvid_writers() -> list[WriterSpec]:
         WriterSpec(
             name=name, build=f"medvid_standard.annotations.{build}", card=Card(summary=summary, code_license=LICENSE)
         )
-        for name, (build, summary) in offered.items()
+        for name, (build, summary) in writers.items()
     ]
 
 
 @hookimpl
 def medvid_commands() -> list[CommandSpec]:
     """Commands beyond training, scoring and predicting."""
-    offered = {
+    summaries = {
         "data": "check a data set before training: unreadable, mismatched, duplicated, lopsided",
         "calibrate": "calibrate probabilities and choose thresholds on validation cases",
         "explain": "show which parts of a video support a model's prediction",
@@ -96,37 +96,37 @@ def medvid_commands() -> list[CommandSpec]:
         "report": "rewrite the report of a finished run",
         "stream": "predict frame by frame as frames arrive, from a file, folder or camera",
     }
-    found = [
+    commands = [
         CommandSpec(
             name=name,
             module=f"medvid_standard.tools.{'check' if name == 'data' else name}.command",
             card=Card(summary=summary, code_license=LICENSE),
         )
-        for name, summary in offered.items()
+        for name, summary in summaries.items()
     ]
-    packs = Card(summary="pack a data set into tar shards, in a folder or an object store", code_license=LICENSE)
-    return [*found, CommandSpec(name="data pack", module="medvid_standard.tools.pack.command", card=packs)]
+    pack_card = Card(summary="pack a data set into tar shards, in a folder or an object store", code_license=LICENSE)
+    return [*commands, CommandSpec(name="data pack", module="medvid_standard.tools.pack.command", card=pack_card)]
 
 
 @hookimpl
 def medvid_trackers() -> list[TrackerSpec]:
     """Trackers that Accelerate supports."""
-    offered = {
+    trackers = {
         "tensorboard": ("TensorBoard", "Event files for TensorBoard, in the run directory."),
         "wandb": ("WandB", "Weights & Biases, offline unless WANDB_MODE says otherwise."),
         "trackio": ("Trackio", "trackio, a tracker without a server."),
     }
     return [
         TrackerSpec(
-            name=name, build=f"medvid_standard.trackers:{cls}", card=Card(summary=summary, code_license=LICENSE)
+            name=name, build=f"medvid_standard.trackers:{class_name}", card=Card(summary=summary, code_license=LICENSE)
         )
-        for name, (cls, summary) in offered.items()
+        for name, (class_name, summary) in trackers.items()
     ]
 
 
 @hookimpl
 def medvid_poolings() -> list[PoolingSpec]:
-    """Ways to make one answer of the videos of a study."""
+    """Methods that pool the predictions for the videos of a study into one."""
     fixed = {
         "mean": "The mean of the videos' answers: for findings that every view shows.",
         "median": "Their median: for numbers, where some videos are far off.",
@@ -151,7 +151,7 @@ def medvid_poolings() -> list[PoolingSpec]:
 @hookimpl
 def medvid_baselines() -> list[BaselineSpec]:
     """Baselines that need no network."""
-    offered = {
+    baselines = {
         "constant": ("trivial:constant", "The same answer for every video: the one that fits the training cases best."),
         "position": ("position:build_position", "The class that is usual at a frame's relative position."),
         "carry-forward": ("trivial:carry_forward", "The last of the numbers measured before."),
@@ -167,5 +167,5 @@ def medvid_baselines() -> list[BaselineSpec]:
             build=f"medvid_standard.baselines.{build}",
             card=Card(summary=summary, code_license=LICENSE),
         )
-        for name, (build, summary) in offered.items()
+        for name, (build, summary) in baselines.items()
     ]

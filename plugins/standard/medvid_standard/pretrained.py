@@ -1,7 +1,7 @@
 """The table of backbones: published image encoders that every model with such an encoder can start from.
 
-Any other network of timm is taken by its id. Imports no torch. A model's card lists an entry with the name of its own
-importer and the settings that build the fitting network::
+Any other timm network can be named by its id. This module imports no torch. A model's card lists an entry together
+with the name of the model's importer and the settings that build the matching network::
 
     dataclasses.replace(RESNET18, source="timm", settings={"model.encoder": "resnet18"})
 
@@ -32,10 +32,10 @@ IMPORT_TIMM = "medvid_standard.layers.backbone_import:import_timm"
 """The importer ``timm`` of a model that holds one network of timm."""
 
 FOR_PYRAMID = "medvid_standard.layers.timm_weights:recognise_for_pyramid"
-"""`ModelSpec.recognises` of a model that takes its backbones as `adapt_to_pyramid` says."""
+"""`ModelSpec.recognises` of a model that lists its backbones with `adapt_to_pyramid`."""
 
 VIT_LR_SCALE = 0.05
-"""The factor on the learning rate of a pretrained ViT. The rate of new layers would erase what it has learnt."""
+"""The factor on the learning rate of a pretrained ViT. The rate of new layers would destroy its pretrained features."""
 
 _HUB = "https://huggingface.co"
 _GITHUB = "https://github.com"
@@ -49,8 +49,8 @@ class Backbone(Weights):
 
     Attributes:
         architecture: timm's name for the network.
-        is_vit: whether it is a plain Vision Transformer, whose maps all have the same size.
-        clip: the ``clip.…`` settings that it needs: its normalisation, and its size if it takes no other.
+        is_vit: whether it is a plain Vision Transformer, whose feature maps all have the same size.
+        clip: the ``clip.…`` settings that it needs: its normalisation, and its input size if that is fixed.
     """
 
     source: str = "timm"
@@ -64,11 +64,13 @@ class Backbone(Weights):
 
 
 def adapt_to_pyramid(backbone: Backbone) -> Backbone:
-    """Return the entry for a model whose `Pyramid` is called ``encoder``, as is the setting that names its network."""
+    """Return the entry for a model whose `Pyramid` submodule and whose backbone setting are both named ``encoder``."""
     lr_scale = {"optimizer.lr_scale": {"encoder.net": VIT_LR_SCALE}} if backbone.is_vit else {}
     return backbone.with_settings({"model.encoder": backbone.architecture, **lr_scale})
 
 
+# `Weights.keys` identifies a weights file. It maps a regular expression for parameter names to the shape of a
+# parameter that must exist, or to None if no parameter may match.
 _RESNET = {
     r"conv1\.weight": (64,),
     r".*\.(se|downsample\.2)\..*": None,  # squeeze-and-excitation; a shortcut that pools
@@ -154,12 +156,12 @@ _DINOV2_B = replace(
 
 
 def _list_dino(size: str, width: int) -> Iterator[Backbone]:
-    """Yield the authors' own files of DINOv2 and DINOv3 in one size, and those that SurgeNet has trained further."""
-    letter = size[0]
-    stem = f"dinov2_vit{letter}14"
+    """Yield the official DINOv2 and DINOv3 weights of one size, and SurgeNet's versions of them for surgery."""
+    size_letter = size[0]
+    stem = f"dinov2_vit{size_letter}14"
     folder = f"https://dl.fbaipublicfiles.com/dinov2/{stem}"
     dinov2 = Backbone(
-        name=f"dinov2-{letter}",
+        name=f"dinov2-{size_letter}",
         architecture=f"vit_{size}_patch14_dinov2",
         is_vit=True,
         file=f"{stem}_pretrain.pth",
@@ -171,17 +173,17 @@ def _list_dino(size: str, width: int) -> Iterator[Backbone]:
     yield dinov2
     yield replace(
         dinov2,
-        name=f"dinov2-{letter}-reg",
+        name=f"dinov2-{size_letter}-reg",
         architecture=f"vit_{size}_patch14_reg4_dinov2",
         file=f"{stem}_reg4_pretrain.pth",
         url=f"{folder}/{stem}_reg4_pretrain.pth",
         keys={"register_tokens": (1, 4, width)},
     )
     dinov3 = Backbone(
-        name=f"dinov3-{letter}",
+        name=f"dinov3-{size_letter}",
         architecture=f"vit_{size}_patch16_dinov3_qkvb",  # the plain variant drops two biases
         is_vit=True,
-        file=f"dinov3_vit{letter}16_pretrain_lvd1689m.pth",
+        file=f"dinov3_vit{size_letter}16_pretrain_lvd1689m.pth",
         page=f"{_GITHUB}/facebookresearch/dinov3",
         terms=_DINOV3_TERMS,
         restricted=True,

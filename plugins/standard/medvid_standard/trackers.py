@@ -31,46 +31,49 @@ PROJECT = "medvid"
 
 Setting = bool | int | float | str
 
-_WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9_+-]*")
-_CORNER = "true / predicted"
-_OF_DATA = ("dataset.", "preprocess.", "split.")
+_SINGLE_WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9_+-]*")
+_CONFUSION_CORNER_LABEL = "true / predicted"
+_DATA_SETTING_PREFIXES = ("dataset.", "preprocess.", "split.")
 
 
 def hyperparameters(config: RunConfig) -> dict[str, Setting]:
     """Return the settings that may leave the machine, by dotted key; lists and mappings as JSON text.
 
-    These are the names of components, all numbers and switches, and texts of one word that name no existing file or
-    folder, except settings of data, their division and preparation: those may name patients, columns and paths.
+    These are the names of components, all numbers and booleans, and single-word strings that name no existing file or
+    folder. Strings in the settings of the data set, the split and preprocessing are withheld, because they may name
+    patients, columns and paths.
     """
-    flat: dict[str, Any] = {}
+    settings: dict[str, Any] = {}
     for section, values in config.to_dict().items():
-        flat |= {f"{section}.{key}": value for key, value in values.items()} if isinstance(values, dict) else {}
-        flat |= {} if isinstance(values, dict) else {section: values}
-    named = [f"{section}.name" for section in CHOSEN]
-    kept = {key: value for key, value in flat.items() if key in named or _may_be_sent(key, value)}
-    return {key: value if isinstance(value, Setting) else json.dumps(value) for key, value in kept.items()}
+        if isinstance(values, dict):
+            settings |= {f"{section}.{key}": value for key, value in values.items()}
+        else:
+            settings[section] = values
+    name_keys = [f"{section}.name" for section in CHOSEN]
+    safe_settings = {key: value for key, value in settings.items() if key in name_keys or _may_be_sent(key, value)}
+    return {key: value if isinstance(value, Setting) else json.dumps(value) for key, value in safe_settings.items()}
 
 
 def _may_be_sent(key: str, value: Any) -> bool:
     if isinstance(value, bool | int | float):
         return True
-    if key.startswith(_OF_DATA) or key == "cache":
+    if key.startswith(_DATA_SETTING_PREFIXES) or key == "cache":
         return False
     if isinstance(value, str):
-        return _WORD.fullmatch(value) is not None and not Path(value).exists()
+        return _SINGLE_WORD.fullmatch(value) is not None and not Path(value).exists()
     if isinstance(value, list):
         return all(_may_be_sent(key, item) for item in value)
     return key in MAPPINGS  # with parameter names as keys; other mappings may have any keys
 
 
 class Tracker:
-    """One tracker, as an observer of one run.
+    """Base class of the experiment trackers. An instance observes one run through medvid's hooks.
 
     Attributes:
         package: the required package, and the extra of medvid-core that installs it.
 
     Args:
-        config: configuration of the run; `hyperparameters` gives the part that is sent, once the run starts.
+        config: configuration of the run; `hyperparameters` selects what is sent of it, once the run starts.
 
     Raises:
         ConfigError: the package is not installed.
@@ -92,8 +95,8 @@ class Tracker:
         """Return the hyperparameters, and the run's experiment and row. A pooled result has no seed and no fold."""
         experiment = run.record.get("experiment", {})
         names = {"experiment": experiment.get("name"), "row": experiment.get("row")}
-        left_out = ("seed", "split.fold") if run.record.get("pooled") else ()
-        settings = {key: value for key, value in hyperparameters(self.config).items() if key not in left_out}
+        excluded_keys = ("seed", "split.fold") if run.record.get("pooled") else ()
+        settings = {key: value for key, value in hyperparameters(self.config).items() if key not in excluded_keys}
         return settings | {key: name for key, name in names.items() if name}
 
     def open(self, run: Run) -> Any:
@@ -115,12 +118,12 @@ class Tracker:
 
     @hookimpl
     def medvid_step_ended(self, step: int, values: Mapping[str, float]) -> None:
-        """Log the loss, its parts and the learning rate."""
+        """Log the loss, its terms and the learning rate."""
         self._log("train", step, values)
 
     @hookimpl
     def medvid_evaluated(self, step: int, final: bool, summary: Mapping[str, float]) -> None:
-        """Log a validation; hold back the final evaluation, whose part of the data is known only after the run."""
+        """Log a validation; defer the final evaluation, because its split is known only after the run."""
         if final:
             self._result = step, summary
         else:
@@ -131,14 +134,16 @@ class Tracker:
         """Log the final evaluation and close the tracker."""
         if self._tracker is None:  # it never opened, which has been reported
             return
-        sent: dict[str, float] = {}
+        logged_values: dict[str, float] = {}
         if status == "done" and self._result is not None:
-            part = run.record["split"]
-            group = "test" if part == "test" else f"final-{part}"
-            sent = self._log(f"pooled-{group}" if run.record.get("pooled") else group, *self._result)
+            split = run.record["split"]
+            group = "test" if split == "test" else f"final-{split}"
+            if run.record.get("pooled"):
+                group = f"pooled-{group}"
+            logged_values = self._log(group, *self._result)
             for output, matrix in run.record.get("confusions", {}).items():
                 self.log_confusion(f"confusion/{output}", matrix["classes"], matrix["counts"])
-        self.close(status, sent)
+        self.close(status, logged_values)
 
     def _log(self, group: str, step: int, values: Mapping[str, float]) -> dict[str, float]:
         """Log numbers as ``group/name``; undefined ones are left out."""
@@ -158,7 +163,7 @@ class TensorBoard(Tracker):
         from accelerate.tracking import TensorBoardTracker
         from torch.utils.tensorboard.summary import hparams
 
-        tracker = TensorBoardTracker("tensorboard", run.directory, purge_step=last_step(run) + 1)
+        tracker = TensorBoardTracker("tensorboard", run.directory, purge_step=find_resume_step(run) + 1)
         tracker.start()
         if not run.has_begun:
             # Accelerate itself would create a folder named after the time, which TensorBoard treats as another run
@@ -168,8 +173,8 @@ class TensorBoard(Tracker):
 
     def log_confusion(self, name: str, classes: Sequence[str], counts: Sequence[Sequence[int]]) -> None:
         """Log the matrix as a text, which TensorBoard shows as a table."""
-        rows = [[label, *map(str, line)] for label, line in zip(classes, counts, strict=True)]
-        self._tracker.log({name: markdown_table([_CORNER, *classes], rows, numbers=True)}, step=1)
+        rows = [[label, *map(str, row_counts)] for label, row_counts in zip(classes, counts, strict=True)]
+        self._tracker.log({name: markdown_table([_CONFUSION_CORNER_LABEL, *classes], rows, numbers=True)}, step=1)
 
 
 class WandB(Tracker):
@@ -186,13 +191,13 @@ class WandB(Tracker):
         from accelerate.tracking import WandBTracker
 
         mode = os.environ.get("WANDB_MODE", "offline")
-        wandb.setup(wandb.Settings(mode=mode))  # until a run is opened, W&B assumes online mode and calls home
-        earlier = sorted(path.name for path in (run.directory / "wandb").glob("*run-*-*"))
+        wandb.setup(wandb.Settings(mode=mode))  # until a run is opened, W&B assumes online mode and contacts its server
+        earlier_runs = sorted(path.name for path in (run.directory / "wandb").glob("*run-*-*"))
         tracker = WandBTracker(
             os.environ.get("WANDB_PROJECT", PROJECT),
             name=name_run(run),
             group=run.record.get("experiment", {}).get("name"),
-            id=earlier[-1].rpartition("-")[2] if earlier else None,
+            id=earlier_runs[-1].rpartition("-")[2] if earlier_runs else None,
             resume="allow",
             dir=str(run.directory.resolve()),
             mode=mode,
@@ -215,13 +220,17 @@ class WandB(Tracker):
         import wandb
 
         fields = {column: column for column in ("Actual", "Predicted", "nPredictions")}
-        cells = [[true, said, counts[i][j]] for i, true in enumerate(classes) for j, said in enumerate(classes)]
+        cells = [
+            [true_class, predicted_class, counts[row][column]]
+            for row, true_class in enumerate(classes)
+            for column, predicted_class in enumerate(classes)
+        ]
         table = wandb.Table(columns=list(fields), data=cells)
         self._tracker.log({name: wandb.plot_table("wandb/confusion_matrix/v1", table, fields, {"title": name})})
 
     def close(self, status: str, result: Mapping[str, float]) -> None:
         """End the run with its true status."""
-        # if only the end is repeated, its steps have passed and would be ignored
+        # If only the final evaluation is repeated, W&B ignores its logged steps as old; the summary still takes them.
         self._tracker.tracker.summary.update(result)
         self._tracker.tracker.finish(exit_code=0 if status == "done" else 1)
 
@@ -251,8 +260,8 @@ class Trackio(Tracker):
         """Log the matrix as a table."""
         import trackio
 
-        rows = [[label, *line] for label, line in zip(classes, counts, strict=True)]
-        self._tracker.log({name: trackio.Table(columns=[_CORNER, *classes], data=rows)}, step=1)
+        rows = [[label, *row_counts] for label, row_counts in zip(classes, counts, strict=True)]
+        self._tracker.log({name: trackio.Table(columns=[_CONFUSION_CORNER_LABEL, *classes], data=rows)}, step=1)
 
 
 def name_run(run: Run) -> str:
@@ -264,8 +273,10 @@ def name_run(run: Run) -> str:
 def _find_experiment_folder(run: Run) -> Path:
     """Return the folder of a run's experiment; the run's own if it has none, or was moved out of it."""
     directory = run.directory.resolve()
-    within = run.record.get("experiment", {}).get("run")
-    return next((folder for folder in directory.parents if within and folder / within == directory), directory)
+    relative_path = run.record.get("experiment", {}).get("run")
+    if not relative_path:
+        return directory
+    return next((folder for folder in directory.parents if folder / relative_path == directory), directory)
 
 
 def _import_trackio(folder: Path) -> None:
@@ -279,7 +290,7 @@ def _import_trackio(folder: Path) -> None:
         del os.environ["TRACKIO_DIR"]
 
 
-def last_step(run: Run) -> int:
+def find_resume_step(run: Run) -> int:
     """Return the step from which a run resumes, later log lines having been removed; 0 for a new run."""
     lines = run.stored.log
     return int(lines[-1]["step"]) if lines else 0

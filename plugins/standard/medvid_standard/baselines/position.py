@@ -1,4 +1,4 @@
-"""The baseline that tells a frame's class from its relative position in the video."""
+"""A baseline that predicts a frame's class from its relative position in the video, without looking at the pixels."""
 
 import math
 from collections.abc import Sequence
@@ -16,20 +16,22 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import without_masks
 from medvid_standard.baselines.trivial import constant
 
-BINS = 100
+NUM_BINS = 100
+"""The number of equal bins into which the length of every video is divided."""
 SMOOTHING_BINS = 2.0
+"""The standard deviation, in bins, of the Gaussian that smooths the class frequencies."""
 
 
-class Position(Answers):
-    """Gives each frame the classes that other patients' videos have at the same share of their length.
+class PositionBaseline(Answers):
+    """Predicts for each frame the class frequencies of other patients' videos at the same fraction of their length.
 
-    ``evaluate`` fits baselines to the scored cases. Without leaving out the patient, a few videos would predict
-    themselves almost perfectly.
+    ``evaluate`` fits baselines to the scored cases, so the patient's own videos are held out. Otherwise a few videos
+    would predict themselves almost perfectly. `Answers` is the base class of predictors that need no frames.
 
     Args:
         training: the videos with labels.
         outputs: the classes of frames.
-        rest: answers for all other outputs.
+        rest: the predictor of all other outputs.
     """
 
     def __init__(self, training: Sequence[Case], outputs: Sequence[OutputSpec], rest: Answers) -> None:
@@ -43,36 +45,39 @@ class Position(Answers):
 
     def answer(self, case: Case) -> dict[str, Tensor]:
         """Return the probabilities [T,K] of each output of frames."""
-        found = self.rest.answer(case)
+        predictions = self.rest.answer(case)
         for output in self.outputs:
             votes = self.votes[output.name] - _count_votes(self.by_patient.get(case.group_id, ()), output)
             prior = 1e-6 * (votes.mean(0) + 1)  # it decides where no video has a label
             votes = gaussian_filter1d(votes, SMOOTHING_BINS, axis=0) + prior
-            found[output.name] = torch.from_numpy((votes / votes.sum(1, keepdims=True))[_assign_bins(case.frames)])
-        return found
+            probabilities = votes / votes.sum(1, keepdims=True)
+            predictions[output.name] = torch.from_numpy(probabilities[_assign_bins(case.frames)])
+        return predictions
 
 
 def build_position(
     training: Sequence[Case], scored: Sequence[Case], outputs: Sequence[OutputSpec], clip: ClipConfig
-) -> Position | None:
-    """Build the baseline; None without classes of frames, beside points, or without another patient to learn from."""
-    of_frames = [output for output in outputs if output.task == "frame_classification"]
-    if not of_frames or len({case.group_id for case in (*training, *scored)}) < 2:
+) -> PositionBaseline | None:
+    """Build the baseline; None without a frame classification, with points, or without a second patient."""
+    frame_outputs = [output for output in outputs if output.task == "frame_classification"]
+    if not frame_outputs or len({case.group_id for case in (*training, *scored)}) < 2:
         return None
-    rest = constant(training, scored, [output for output in without_masks(outputs) if output not in of_frames], clip)
-    return Position(training, of_frames, rest) if isinstance(rest, Answers) else None
+    rest = constant(
+        training, scored, [output for output in without_masks(outputs) if output not in frame_outputs], clip
+    )
+    return PositionBaseline(training, frame_outputs, rest) if isinstance(rest, Answers) else None
 
 
 def _assign_bins(frames: int) -> Integers:
-    return ((np.arange(frames) + 0.5) * BINS / frames).astype(np.int64)
+    return ((np.arange(frames) + 0.5) * NUM_BINS / frames).astype(np.int64)
 
 
 def _count_votes(cases: Sequence[Case], output: OutputSpec) -> Floats:
     """Return the votes for each class, [BINS,K]. A video has one vote in each bin in which it has labels."""
-    votes = np.zeros((BINS, len(output.classes)))
+    votes = np.zeros((NUM_BINS, len(output.classes)))
     for case in cases:
         if output.name in case.frame_targets:
-            labels = np.repeat(case.frame_targets[output.name], math.ceil(BINS / case.frames))
+            labels = np.repeat(case.frame_targets[output.name], math.ceil(NUM_BINS / case.frames))
             is_labelled = ~np.isnan(labels)
             counts = np.zeros_like(votes)
             np.add.at(counts, (_assign_bins(len(labels))[is_labelled], labels[is_labelled].astype(int)), 1)

@@ -1,6 +1,7 @@
-"""The trivial baselines that any trained model must beat."""
+"""Trivial baselines that any trained model must beat: a constant prediction, and forecasts from earlier visits."""
 
 import contextlib
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -25,7 +26,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task, task_of, without_masks
 
 MOST_READ = 10_000
-"""Most training cases, spread evenly, whose files are read for a constant prediction: a million would take hours."""
+"""The most training cases, evenly spread, that are read for a constant prediction: a million would take hours."""
 
 
 class Constant(nn.Module):
@@ -40,22 +41,22 @@ class Constant(nn.Module):
         super().__init__()
         self.names = tuple(values)
         self.per_frame = frozenset(per_frame)
-        for number, value in enumerate(values.values()):
-            self.register_buffer(f"value{number}", value)
+        for index, value in enumerate(values.values()):
+            self.register_buffer(f"value{index}", value)
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the same outputs for every clip."""
         clips, frames = batch["video"].shape[:2]
-        found = {}
+        outputs = {}
         for number, name in enumerate(self.names):
             value = self.get_buffer(f"value{number}")
             repeats = (clips, frames) if name in self.per_frame else (clips,)
-            found[name] = value.expand(*repeats, *value.shape)
-        return found
+            outputs[name] = value.expand(*repeats, *value.shape)
+        return outputs
 
 
 class ConstantAnswers(Constant, Answers):
-    """A constant prediction without masks or points, for which no video needs to be decoded."""
+    """A constant prediction without masks or points. As an `Answers`, it predicts without decoding the video."""
 
     def __init__(self, values: Mapping[str, Tensor], per_frame: Sequence[str], outputs: Sequence[OutputSpec]) -> None:
         super().__init__(values, per_frame)
@@ -72,68 +73,72 @@ def constant(
 ) -> Constant | None:
     """Build the best constant prediction from the training cases.
 
-    Masks: see `constant_mask`. Classes: the logarithm of each one's share. Labels and grades: the log-odds of each.
+    Masks: see `fit_constant_mask`. Classes: the log-frequency of each. Labels and grades: the log-odds of each.
     Numbers and points: the mean. Anomalies: the same score for all. None if a task has no constant prediction.
     """
     if any(task.belongs_to != "pixel" and type(task).constant is Task.constant for task in map(task_of, outputs)):
         return None
     values: dict[str, Tensor] = {}
-    some = training[:: max(1, -(-len(training) // MOST_READ))]
+    stride = max(1, math.ceil(len(training) / MOST_READ))
+    subsample = training[::stride]
     for output in outputs:
         task = task_of(output)
         if task.belongs_to == "pixel":
-            values[output.name] = constant_mask(some, output, clip)
+            values[output.name] = fit_constant_mask(subsample, output, clip)
             continue
-        located = any(output.name in case.points for case in training)
-        known = known_points(some, output, clip) if located else task.known_values(training, output)
+        has_points = any(output.name in case.points for case in training)
+        known = collect_point_positions(subsample, output, clip) if has_points else task.known_values(training, output)
         values[output.name] = torch.from_numpy(task.constant(output, known)).float()
-    frames = [output.name for output in outputs if task_of(output).belongs_to != "clip"]
+    per_frame_outputs = [output.name for output in outputs if task_of(output).belongs_to != "clip"]
     if any(task.belongs_to == "pixel" or task.located for task in map(task_of, outputs)):
-        return Constant(values, frames)
-    return ConstantAnswers(values, frames, outputs)
+        return Constant(values, per_frame_outputs)
+    return ConstantAnswers(values, per_frame_outputs, outputs)
 
 
-def known_points(cases: Sequence[Case], output: OutputSpec, clip: ClipConfig) -> Floats:
+def collect_point_positions(cases: Sequence[Case], output: OutputSpec, clip: ClipConfig) -> Floats:
     """Return the positions of points in the clips that show them [n,K,2], as fractions; NaN if unknown."""
-    found = [np.empty((0, len(output.classes), 2))]
+    point_arrays = [np.empty((0, len(output.classes), 2))]
     for case in cases:
         if output.name not in case.points:
             continue
         with contextlib.suppress(DataError):  # damaged since training read it
-            places = case.positions(output.name)[list(case.points[output.name])]
-            box = seen_box(case, clip, image_size(case.streams["video"]))
-            found.append(fractions(positions(places, box, clip.size), clip.size).numpy())
-    return np.concatenate(found)
+            source_points = case.positions(output.name)[list(case.points[output.name])]
+            box = find_visible_box(case, clip, image_size(case.streams["video"]))
+            point_arrays.append(fractions(positions(source_points, box, clip.size), clip.size).numpy())
+    return np.concatenate(point_arrays)
 
 
-def seen_box(case: Case, clip: ClipConfig, size: tuple[int, int]) -> Box:
+def find_visible_box(case: Case, clip: ClipConfig, size: tuple[int, int]) -> Box:
     """Return the region that clips show of a recording with a given height and width."""
     return find_crop(case, clip) or Box(0, 0, *size)
 
 
-def best_threshold(frequency: Tensor) -> float:
+def find_best_threshold(frequency: Tensor) -> float:
     """Return the t for which the region ``frequency >= t`` has the largest expected Dice with the masks.
 
     Expected overlap and size are sums of the frequencies [H,W], so Dice is 2 Σ_region f / (|region| + Σ f), taken as
     the ratio of expectations.
     """
-    falling = frequency.flatten().sort(descending=True).values
-    sizes = torch.arange(1, len(falling) + 1)
-    dice = 2 * falling.cumsum(0) / (sizes + falling.sum()).clamp(min=1e-12)
-    return float(falling[dice.argmax()])
+    sorted_frequencies = frequency.flatten().sort(descending=True).values
+    sizes = torch.arange(1, len(sorted_frequencies) + 1)
+    dice = 2 * sorted_frequencies.cumsum(0) / (sizes + sorted_frequencies.sum()).clamp(min=1e-12)
+    return float(sorted_frequencies[dice.argmax()])
 
 
-def constant_mask(cases: Sequence[Case], output: OutputSpec, clip: ClipConfig) -> Tensor:
+def fit_constant_mask(cases: Sequence[Case], output: OutputSpec, clip: ClipConfig) -> Tensor:
     """Return the logits [K,H,W] of the best constant mask, from up to eight labelled frames of each training case.
 
     A pixel belongs to a class if that occurred there often enough for the largest expected Dice; if two classes claim
     it, to the one that exceeds its threshold the most.
     """
-    classes = max(2, len(output.classes))
-    total = torch.zeros(classes, *clip.size)
+    num_classes = max(2, len(output.classes))
+    total = torch.zeros(num_classes, *clip.size)
     for case in cases:
-        known = [frame for frame in range(case.frames) if case.is_labelled(frame)]
-        frames = [known[i] for i in np.linspace(0, len(known) - 1, min(8, len(known))).astype(int)]
+        labelled_frames = [frame for frame in range(case.frames) if case.is_labelled(frame)]
+        frames = [
+            labelled_frames[i]
+            for i in np.linspace(0, len(labelled_frames) - 1, min(8, len(labelled_frames))).astype(int)
+        ]
         if not frames:
             continue
         try:
@@ -141,69 +146,73 @@ def constant_mask(cases: Sequence[Case], output: OutputSpec, clip: ClipConfig) -
             masks, _ = read_case_masks(case, frames, size)
         except DataError:  # damaged since training read it
             continue
-        seen = seen_box(case, clip, size).cut(torch.from_numpy(masks))
-        small = F.interpolate(seen[:, None], size=tuple(clip.size), mode="nearest-exact")[:, 0]
-        total += torch.stack([(small == number).float().sum(0) for number in range(classes)])
+        cropped = find_visible_box(case, clip, size).cut(torch.from_numpy(masks))
+        resized = F.interpolate(cropped[:, None], size=tuple(clip.size), mode="nearest-exact")[:, 0]
+        total += torch.stack([(resized == label).float().sum(0) for label in range(num_classes)])
     frequencies = (total / total.sum(0).clamp(min=1))[1:]
-    thresholds = torch.tensor([max(best_threshold(frequency), 1e-6) for frequency in frequencies])
+    thresholds = torch.tensor([max(find_best_threshold(frequency), 1e-6) for frequency in frequencies])
     excess = frequencies / thresholds[:, None, None]
-    chosen = torch.where((excess >= 1).any(0), excess.argmax(0) + 1, 0)
-    count = len(output.classes)
-    # confident, but finite
-    return torch.stack([chosen == number for number in (range(count) if count > 1 else (1,))]).float() * 40 - 20
+    labels = torch.where((excess >= 1).any(0), excess.argmax(0) + 1, 0)
+    channel_labels = range(len(output.classes)) if len(output.classes) > 1 else (1,)
+    one_hot = torch.stack([labels == label for label in channel_labels]).float()
+    return one_hot * 40 - 20  # logits of ±20: confident, but finite
 
 
-class FromHistory(Answers):
-    """Predicts what anyone could forecast from the measurements at a patient's earlier visits.
+class HistoryForecast(Answers):
+    """A forecast from only the measurements at a patient's earlier visits, without the video.
 
     Args:
         outputs: numbers for which every case has a history.
-        foresee: returns the value of an output for a case.
+        forecast: returns the value of an output for a case.
     """
 
-    def __init__(self, outputs: Sequence[OutputSpec], foresee: Callable[[Case, str], float]) -> None:
+    def __init__(self, outputs: Sequence[OutputSpec], forecast: Callable[[Case, str], float]) -> None:
         super().__init__()
         self.outputs = outputs
-        self.foresee = foresee
+        self.forecast = forecast
 
     def answer(self, case: Case) -> dict[str, Tensor]:
         """Return the forecast [1] for each output."""
-        found = {output.name: self.foresee(case, output.name) for output in self.outputs}
-        return {name: torch.tensor([value], dtype=torch.float64) for name, value in found.items()}
+        forecasts = {output.name: self.forecast(case, output.name) for output in self.outputs}
+        return {name: torch.tensor([value], dtype=torch.float64) for name, value in forecasts.items()}
 
 
-def _foresee(
-    cases: Sequence[Case], outputs: Sequence[OutputSpec], foresee: Callable[[Case, str], float]
-) -> FromHistory | None:
+def _build_forecast(
+    cases: Sequence[Case], outputs: Sequence[OutputSpec], forecast: Callable[[Case, str], float]
+) -> HistoryForecast | None:
     """Build a forecast if all outputs but masks are single numbers, of which every case has a history."""
-    numbers = without_masks(outputs)
-    are_single = all(task_of(output).numeric and len(output.classes) == 1 for output in numbers)
-    have_history = all(case.history.get(output.name) for case in cases for output in numbers)
-    return FromHistory(numbers, foresee) if numbers and are_single and have_history else None
+    regression_outputs = without_masks(outputs)
+    are_single = all(task_of(output).numeric and len(output.classes) == 1 for output in regression_outputs)
+    have_history = all(case.history.get(output.name) for case in cases for output in regression_outputs)
+    return HistoryForecast(regression_outputs, forecast) if regression_outputs and are_single and have_history else None
 
 
 def carry_forward(
     training: Sequence[Case], scored: Sequence[Case], outputs: Sequence[OutputSpec], clip: ClipConfig
-) -> FromHistory | None:
+) -> HistoryForecast | None:
     """Build the predictor that repeats the last value."""
-    return _foresee(scored, outputs, lambda case, name: case.history[name][-1][1])
+    return _build_forecast(scored, outputs, lambda case, name: case.history[name][-1][1])
 
 
 def trend(
     training: Sequence[Case], scored: Sequence[Case], outputs: Sequence[OutputSpec], clip: ClipConfig
-) -> FromHistory | None:
+) -> HistoryForecast | None:
     """Build the predictor that extends each patient's straight line to ``visit_time``, or repeats a single value."""
-    return _foresee(scored, outputs, lambda case, name: extend_line(case.history[name], float(case.visit_time)))
+    return _build_forecast(scored, outputs, lambda case, name: extend_line(case.history[name], float(case.visit_time)))
 
 
 def mixed_model(
     training: Sequence[Case], scored: Sequence[Case], outputs: Sequence[OutputSpec], clip: ClipConfig
-) -> FromHistory | None:
+) -> HistoryForecast | None:
     """Build the forecast of a linear mixed model; None if too few training patients have several measurements."""
     names = [output.name for output in without_masks(outputs)]
-    fitted = {name: model for name in names if (model := fit(list_courses(training, name)))}
+    fitted = {}
+    for name in names:
+        model = fit(list_courses(training, name))
+        if model:
+            fitted[name] = model
 
     def forecast(case: Case, name: str) -> float:
         return fitted[name].forecast(case.history[name], float(case.visit_time))
 
-    return _foresee(scored, outputs, forecast) if len(fitted) == len(names) else None
+    return _build_forecast(scored, outputs, forecast) if len(fitted) == len(names) else None

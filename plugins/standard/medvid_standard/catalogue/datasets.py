@@ -1,4 +1,4 @@
-"""The data sets of this distribution."""
+"""The catalogue of standard data sets: each one's tasks, the functions that detect and list it, and its card."""
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import DatasetSpec
@@ -9,7 +9,7 @@ from medvid_standard.catalogue.common import DENSE_TASKS, TASKS, make_card
 def medvid_datasets() -> list[DatasetSpec]:
     """The built-in phantoms and the supported data layouts."""
     layouts = "medvid_standard.datasets.layouts"
-    drawn = "medvid_standard.annotations.dataset"
+    annotations_module = "medvid_standard.annotations.dataset"
     return [
         DatasetSpec(
             name="echo-phantom",
@@ -61,7 +61,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             folders=("Train", "Test", "Train_GT", "Test_GT"),
             index=f"{layouts}.vtus:index",
             config=f"{layouts}.vtus:VTUSConfig",
-            # few sweeps, each of one nodule in one place: without augmentation a network learns the place
+            # Few sweeps, each of one nodule in one location: without augmentation a network learns the location.
             defaults={
                 "clip.sampling": "dense",
                 "augment.horizontal_flip": 0.5,
@@ -188,11 +188,11 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="annotations",
             tasks=(*DENSE_TASKS, "classification", "multilabel", "frame_classification", "instants", "points"),
-            can_read=f"{drawn}:can_read",
+            can_read=f"{annotations_module}:can_read",
             generic=True,
             sidecars=True,
-            index=f"{drawn}:index",
-            unlabelled=f"{drawn}:unlabelled",
+            index=f"{annotations_module}:index",
+            unlabelled=f"{annotations_module}:unlabelled",
             config="medvid_standard.annotations.config:AnnotationsConfig",
             card=make_card(
                 summary="Videos with annotations from CVAT, labelme, Label Studio or 3D Slicer, or in COCO or DICOM "
@@ -231,9 +231,9 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="class-folders",
             tasks=("classification", "ordinal"),
-            can_read=f"{drawn}:can_read_class_folders",
+            can_read=f"{annotations_module}:can_read_class_folders",
             generic=True,
-            index=f"{drawn}:index_class_folders",
+            index=f"{annotations_module}:index_class_folders",
             unlabelled=f"{layouts}.class_folders:unlabelled",
             config=f"{layouts}.class_folders:ClassFoldersConfig",
             card=make_card(

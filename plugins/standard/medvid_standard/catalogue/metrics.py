@@ -1,4 +1,4 @@
-"""The metrics of this distribution."""
+"""The catalogue of standard metrics: each one's name, tasks, builder in `medvid_standard.metrics`, and summary."""
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import MetricSpec
@@ -8,30 +8,37 @@ from medvid_standard.catalogue.common import DENSE_TASKS, make_card
 @hookimpl
 def medvid_metrics() -> list[MetricSpec]:
     """Overlap and outlines of masks, cardiac measures derived from them, and the usual metrics of all other tasks."""
-    at_the_ends = [
-        _metric(f"{name}-{end}", DENSE_TASKS, f"phases:build_{name}_{end}", f"{name} at {at} alone.", name == "dice")
+    at_ed_and_es = [
+        _make_spec(
+            f"{name}-{phase}", DENSE_TASKS, f"phases:build_{name}_{phase}", f"{name} at {label} alone.", name == "dice"
+        )
         for name in ("dice", "hausdorff", "assd")
-        for end, at in (("ed", "end diastole"), ("es", "end systole"))
+        for phase, label in (("ed", "end diastole"), ("es", "end systole"))
     ]
-    of_masks = [_metric(row[0], DENSE_TASKS, *row[1:]) for row in _MASK_METRICS]
-    return [*of_masks, *(_metric(*row) for row in (*_OF_BOTH, *_CASE_METRICS)), *at_the_ends]
+    mask_metrics = [_make_spec(row[0], DENSE_TASKS, *row[1:]) for row in _MASK_METRICS]
+    other_metrics = [_make_spec(*row) for row in (*_MASK_OR_CASE_METRICS, *_CASE_METRICS)]
+    return [*mask_metrics, *other_metrics, *at_ed_and_es]
 
 
-_RANKED = ("classification", "multilabel")
-_DECIDED = (*_RANKED, "ordinal")
-_NUMBERS, _GRADES, _FRAMES, _ANOMALY = ("regression",), ("ordinal",), ("frame_classification",), ("anomaly",)
+_PROBABILITY_TASKS = ("classification", "multilabel")
+_DECISION_TASKS = (*_PROBABILITY_TASKS, "ordinal")
+_NUMBERS = ("regression",)
+_GRADES = ("ordinal",)
+_FRAMES = ("frame_classification",)
+_ANOMALY = ("anomaly",)
 _POINTS = ("points",)
 
-_OF_BOTH = (  # of pixels, or of cases
+# A row holds the arguments of `_make_spec`: name, tasks, builder, summary and, if lower is better, False.
+_MASK_OR_CASE_METRICS = (
     (
         "precision",
-        (*DENSE_TASKS, *_DECIDED),
+        (*DENSE_TASKS, *_DECISION_TASKS),
         "classification:build_precision",
         "Share of the pixels, or cases, predicted as a class that belong to it.",
     ),
     (
         "recall",
-        (*DENSE_TASKS, *_DECIDED),
+        (*DENSE_TASKS, *_DECISION_TASKS),
         "classification:build_recall",
         "Share of the pixels, or cases, of a class that are detected.",
     ),
@@ -44,6 +51,7 @@ _OF_BOTH = (  # of pixels, or of cases
     ),
 )
 
+# These rows omit the tasks, which are always `DENSE_TASKS`.
 _MASK_METRICS = (
     ("dice", "segmentation:build_dice", "Dice similarity coefficient."),
     ("jaccard", "segmentation:build_jaccard", "Jaccard index, intersection over union."),
@@ -119,19 +127,30 @@ _MASK_METRICS = (
 )
 
 _CASE_METRICS = (
-    ("accuracy", _DECIDED, "classification:Accuracy", "Share of cases classified correctly."),
-    ("balanced-accuracy", _DECIDED, "classification:build_balanced_accuracy", "Mean recall over classes."),
+    ("accuracy", _DECISION_TASKS, "classification:Accuracy", "Share of cases classified correctly."),
+    ("balanced-accuracy", _DECISION_TASKS, "classification:build_balanced_accuracy", "Mean recall over classes."),
     (
         "recall-absent-zero",
-        _DECIDED,
+        _DECISION_TASKS,
         "classification:build_recall_absent_zero",
         "Recall; 0 for classes that are predicted but never occur (scikit-learn).",
     ),
-    ("f1", _DECIDED, "classification:build_f1", "Macro F1: mean over classes."),
-    ("auroc", _RANKED, "classification:AUROC", "Area under the ROC curve, each class against all others."),
-    ("average-precision", _RANKED, "classification:AveragePrecision", "Average precision, with the prevalence."),
-    ("ece", _DECIDED, "calibration:ECE", "Expected calibration error; also adaptive, intercept and slope.", False),
-    ("brier", _DECIDED, "calibration:Brier", "Mean squared error of the probabilities.", False),
+    ("f1", _DECISION_TASKS, "classification:build_f1", "Macro F1: mean over classes."),
+    ("auroc", _PROBABILITY_TASKS, "classification:AUROC", "Area under the ROC curve, each class against all others."),
+    (
+        "average-precision",
+        _PROBABILITY_TASKS,
+        "classification:AveragePrecision",
+        "Average precision, with the prevalence.",
+    ),
+    (
+        "ece",
+        _DECISION_TASKS,
+        "calibration:ECE",
+        "Expected calibration error; also adaptive, intercept and slope.",
+        False,
+    ),
+    ("brier", _DECISION_TASKS, "calibration:Brier", "Mean squared error of the probabilities.", False),
     ("grade-mae", _GRADES, "classification:GradeMAE", "Mean absolute error in grades.", False),
     ("kappa", _GRADES, "classification:Kappa", "Cohen's kappa with quadratic weights."),
     ("rmse", _NUMBERS, "regression:build_rmse", "Root mean squared error.", False),
@@ -189,7 +208,9 @@ _CASE_METRICS = (
 )
 
 
-def _metric(name: str, tasks: tuple[str, ...], build: str, summary: str, higher_is_better: bool = True) -> MetricSpec:
+def _make_spec(
+    name: str, tasks: tuple[str, ...], build: str, summary: str, higher_is_better: bool = True
+) -> MetricSpec:
     return MetricSpec(
         name=name,
         tasks=tasks,

@@ -10,18 +10,18 @@ from medvid_standard.catalogue.common import DENSE_TASKS, make_card
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """The baselines that video models must beat, for masks and for points."""
-    masks = _unet()
+    unet = _make_unet_spec()
     return [
-        masks,
+        unet,
         replace(
-            masks,
+            unet,
             name="unet-points",
             tasks=("points",),
             build="medvid_standard.unet.unet:build_points",
-            implies=f"{__name__}:_ask_for_landmarks",
+            implies=f"{__name__}:_imply_landmarks",
             recipe={"loss": "by-task", "metrics": ("auto",), "dataset": "echo-landmarks", "train.epochs": 100},
             card=replace(
-                masks.card,
+                unet.card,
                 summary="The same U-Net with maps that locate points: landmarks, joints, the ends of a line.",
                 paper="Sun et al., Integral Human Pose Regression, ECCV 2018 (from maps to points)",
             ),
@@ -29,11 +29,12 @@ def medvid_models() -> list[ModelSpec]:
     ]
 
 
-def _ask_for_landmarks(settings: Settings) -> Settings:
+def _imply_landmarks(settings: Settings) -> Settings:
+    """Make the data set ``annotations`` read its points as landmarks, which this model predicts."""
     return {"dataset.landmarks": True} if settings.get("dataset.name") == "annotations" else {}
 
 
-def _unet() -> ModelSpec:
+def _make_unet_spec() -> ModelSpec:
     from medvid_standard.pretrained import FOR_PYRAMID, IMPORT_TIMM
     from medvid_standard.unet.candidates import CANDIDATES, WEIGHTS
 

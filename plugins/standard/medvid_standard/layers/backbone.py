@@ -1,4 +1,4 @@
-"""Any network of timm as a backbone: how it is built, which frames it takes, and its last feature maps."""
+"""Any timm network as a backbone: building it, fitting frames to its input size, and taking its last feature maps."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -11,16 +11,17 @@ from torch import Tensor
 from medvid_core.errors import ConfigError, did_you_mean
 
 _TRIAL_SIDE = 128
+"""The height and width, in pixels, of the blank frame on which the shapes of feature maps are measured."""
 _SIZE_ERRORS = (AssertionError, RuntimeError, ValueError)
 
 
 def create_backbone(name: str, channels: int = 3, setting: str = "model.encoder", **options: Any) -> Any:
-    """Build a network of timm with random weights; for frames of any size, if it can take them.
+    """Build a timm network with random weights; for frames of any size, if the architecture allows it.
 
     Args:
-        name: what timm calls the network, e.g. ``resnet18`` or ``vit_small_patch14_dinov2``.
-        channels: of the frames.
-        setting: the setting that has named it, for errors.
+        name: timm's name of the network, e.g. ``resnet18`` or ``vit_small_patch14_dinov2``.
+        channels: the number of channels of the frames.
+        setting: the setting that gave the name, for error messages.
         options: further arguments of ``timm.create_model``.
 
     Raises:
@@ -45,9 +46,9 @@ def create_backbone(name: str, channels: int = 3, setting: str = "model.encoder"
 
 
 def prune_backbone(net: Any, indices: list[int] | int = 1, prune_norm: bool = False) -> None:
-    """Remove the head of a network, and the stages after the feature maps with these numbers; by default, none.
+    """Remove the head of a network, and the stages after the feature maps with these indices; by default, no stage.
 
-    The network's ``pruned_keys`` then tell its importer which keys of a checkpoint it does not need.
+    The removed keys are recorded in ``net.pruned_keys``, so that the importer can skip them in a checkpoint.
     """
     all_keys = set(net.state_dict())
     if hasattr(net, "prune_intermediate_layers"):
@@ -55,7 +56,7 @@ def prune_backbone(net: Any, indices: list[int] | int = 1, prune_norm: bool = Fa
     net.pruned_keys = all_keys - set(net.state_dict())
 
 
-def get_only_size(net: Any) -> tuple[int, int] | None:
+def get_fixed_input_size(net: Any) -> tuple[int, int] | None:
     """Return the height and width of the frames that a network is built for; None if it takes any."""
     embedding = getattr(net, "patch_embed", None)
     is_flexible = getattr(net, "dynamic_img_size", False) or not getattr(embedding, "strict_img_size", True)
@@ -70,7 +71,7 @@ def fit_frames(net: Any, frames: Tensor) -> Tensor:
     patch = _find_patch_size(net)
     if patch is None:
         return frames
-    size = tuple(side + -side % step for side, step in zip(frames.shape[2:], patch, strict=True))
+    size = tuple(side + (-side) % step for side, step in zip(frames.shape[2:], patch, strict=True))  # rounded up
     if size == frames.shape[2:]:
         return frames
     return F.interpolate(frames, size, mode="bilinear", align_corners=False)
@@ -81,8 +82,8 @@ def _find_patch_size(net: Any) -> tuple[int, int] | None:
     body = getattr(net, "encoder", net)  # some classifiers wrap their ViT
     embedding: Any = getattr(body, "patch_embed", None)
     if hasattr(body, "pooling_kernel_size"):  # Gemma's ViT may pool squares of patches
-        pooled = body.pooling_kernel_size if body.global_pool == "soft" else 1
-        return pooled * embedding.patch_size[0], pooled * embedding.patch_size[1]
+        pooling_factor = body.pooling_kernel_size if body.global_pool == "soft" else 1
+        return pooling_factor * embedding.patch_size[0], pooling_factor * embedding.patch_size[1]
     is_flexible = getattr(net, "dynamic_img_size", False) or not getattr(embedding, "strict_img_size", True)
     if not is_flexible or not hasattr(embedding, "feat_ratio"):
         return None
@@ -98,7 +99,7 @@ def explain_wrong_size(net: Any, frames: Tensor) -> Iterator[None]:
     except _SIZE_ERRORS as error:
         if "memory" in str(error):
             raise
-        size = get_only_size(net) or _suggest_size(net, frames)
+        size = get_fixed_input_size(net) or _suggest_size(net, frames)
         if size is None or size == frames.shape[2:]:
             raise
         raise ConfigError(
@@ -109,15 +110,15 @@ def explain_wrong_size(net: Any, frames: Tensor) -> Iterator[None]:
 
 
 def _suggest_size(net: Any, frames: Tensor) -> tuple[int, int] | None:
-    """Return a network's usual height and width, if it takes these, but not those of the frames [M,C,H,W]."""
-    about = getattr(net, "pretrained_cfg", {})
-    if "architecture" not in about or _takes_size(about["architecture"], frames.shape[2:]):
+    """Return a network's default height and width, if it accepts that size but not that of the frames [M,C,H,W]."""
+    timm_config = getattr(net, "pretrained_cfg", {})
+    if "architecture" not in timm_config or _accepts_size(timm_config["architecture"], frames.shape[2:]):
         return None
-    _, height, width = about["input_size"]
-    return (height, width) if _takes_size(about["architecture"], (height, width)) else None
+    _, height, width = timm_config["input_size"]
+    return (height, width) if _accepts_size(timm_config["architecture"], (height, width)) else None
 
 
-def _takes_size(name: str, size: Sequence[int]) -> bool:
+def _accepts_size(name: str, size: Sequence[int]) -> bool:
     """Whether timm's network, without any changes of a user, runs on frames of this height and width."""
     try:
         with torch.device("meta"), torch.no_grad():
@@ -139,8 +140,10 @@ def compute_last_maps(net: Any, frames: Tensor) -> tuple[Tensor, Tensor]:
         features = net.forward_features(frames)
     if isinstance(features, Tensor) and features.ndim == 4:
         has_channels_last = str(getattr(net, "output_fmt", "")).endswith("NHWC")
-        return features.permute(0, 3, 1, 2) if has_channels_last else features, features
-    grid = _find_grid(features.shape[1], frames) if isinstance(features, Tensor) and features.ndim == 3 else None
+        maps = features.permute(0, 3, 1, 2) if has_channels_last else features
+        return maps, features
+    is_token_sequence = isinstance(features, Tensor) and features.ndim == 3
+    grid = _find_grid(features.shape[1], frames) if is_token_sequence else None
     if grid is None:
         raise ConfigError(
             f"The backbone {net.pretrained_cfg['architecture']} does not end in a feature map. Choose another, such as "
@@ -151,7 +154,7 @@ def compute_last_maps(net: Any, frames: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _find_grid(tokens: int, frames: Tensor) -> tuple[int, int] | None:
-    """Return the rows and columns of the smallest square patches of which the frames have at most so many."""
+    """Return the rows and columns of the finest grid of square patches that has at most ``tokens`` cells."""
     height, width = frames.shape[2:]
     for patch in range(1, min(height, width) + 1):
         if height % patch == width % patch == 0 and (height // patch) * (width // patch) <= tokens:
@@ -161,8 +164,8 @@ def _find_grid(tokens: int, frames: Tensor) -> tuple[int, int] | None:
 
 @contextmanager
 def try_backbone(net: Any, channels: int) -> Iterator[Tensor]:
-    """Give a blank frame [1,C,H,W] on which the shapes of a network's maps can be measured, without changing it."""
-    size = get_only_size(net) or (_TRIAL_SIDE, _TRIAL_SIDE)
+    """Yield a blank frame [1,C,H,W] for measuring the shapes of feature maps, in eval mode and without gradients."""
+    size = get_fixed_input_size(net) or (_TRIAL_SIDE, _TRIAL_SIDE)
     net.eval()
     with torch.no_grad():
         yield fit_frames(net, torch.zeros(1, channels, *size))

@@ -1,4 +1,4 @@
-"""What networks need to offer replaceable blocks, and their features."""
+"""Helpers for networks with replaceable blocks: aliases for submodules, and conversion of a video to a batch."""
 
 from collections.abc import Mapping
 from operator import attrgetter
@@ -34,7 +34,8 @@ class AliasedModule(nn.Module):
 
 def as_batch(network: nn.Module, video: Video) -> Mapping[str, Any]:
     """Return the batch that ``forward`` would get. ConfigError: the video does not fit the network."""
-    if (info := getattr(network, "medvid", None)) is not None:  # a part of another network has no description
+    info = getattr(network, "medvid", None)
+    if info is not None:  # a submodule of another network has no model info
         (video,) = Inputs(info)(network, (video,))
     if isinstance(video, Tensor):
         return {"video": video, "frame_real": video.new_ones(video.shape[:2], dtype=torch.bool)}

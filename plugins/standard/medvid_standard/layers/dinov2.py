@@ -22,22 +22,28 @@ _FROM_TRANSFORMERS = {
 
 
 def dinov2_for_timm(published: Mapping[str, Tensor], grid: tuple[int, int]) -> dict[str, Tensor]:
-    """Rename the tensors of the original or of transformers; resample the positions to a grid as the original does."""
+    """Convert Meta's or transformers' DINOv2 state dict to timm's keys, with position embeddings for a patch grid.
+
+    The position embeddings are interpolated to ``grid`` (rows, columns) exactly as the original code does.
+    """
     state = dict(published)
     for pattern, replacement in _FROM_TRANSFORMERS.items():
         state = {re.sub(pattern, replacement, key): value for key, value in state.items()}
     for key in [key for key in state if ".query." in key]:
-        parts = [state.pop(key.replace("query", name)) for name in ("query", "key", "value")]
-        state[key.replace("query", "qkv")] = torch.cat(parts)
-    first, table = state["pos_embed"][:, :1], state["pos_embed"][:, 1:].float()
-    side, registers = math.isqrt(table.shape[1]), "register_tokens" in state
+        projections = [state.pop(key.replace("query", name)) for name in ("query", "key", "value")]
+        state[key.replace("query", "qkv")] = torch.cat(projections)
+    class_position = state["pos_embed"][:, :1]
+    patch_positions = state["pos_embed"][:, 1:].float()
+    side = math.isqrt(patch_positions.shape[1])
+    has_registers = "register_tokens" in state
     if grid != (side, side):
-        scales = tuple((count + 0.1) / side for count in grid)
-        how: dict[str, Any] = {"size": grid, "antialias": True} if registers else {"scale_factor": scales}
-        table = F.interpolate(table.mT.reshape(1, -1, side, side), mode="bicubic", **how).flatten(2).mT
-    if registers:  # timm then has no position for the class token
+        scales = tuple((count + 0.1) / side for count in grid)  # the original's offset against rounding down
+        options: dict[str, Any] = {"size": grid, "antialias": True} if has_registers else {"scale_factor": scales}
+        position_maps = patch_positions.mT.reshape(1, -1, side, side)
+        patch_positions = F.interpolate(position_maps, mode="bicubic", **options).flatten(2).mT
+    if has_registers:  # timm then has no position for the class token
         state["reg_token"] = state.pop("register_tokens")
-        state |= {"cls_token": state["cls_token"] + first, "pos_embed": table}
+        state |= {"cls_token": state["cls_token"] + class_position, "pos_embed": patch_positions}
     else:
-        state["pos_embed"] = torch.cat([first, table], 1)
+        state["pos_embed"] = torch.cat([class_position, patch_positions], 1)
     return state

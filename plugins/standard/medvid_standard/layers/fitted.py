@@ -1,4 +1,4 @@
-"""The layers that medvid fits after training, for networks that are to have one."""
+"""Re-exports of the layers that medvid fits after training, for plugins whose networks include one."""
 
 from medvid.fitting.layers.decoding.layer import Decoders as Decoders
 from medvid.fitting.layers.linear_probe import LinearProbe as LinearProbe

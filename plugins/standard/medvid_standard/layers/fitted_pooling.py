@@ -1,7 +1,8 @@
-"""Poolings that are fitted after training, on the answers and features of the frozen model: views and attention.
+"""Learned pooling of the videos of a study: a weight for each view, or gated attention (multiple-instance learning).
 
-Both are fitted on the validation studies, as in stacking (Wolpert, Neural Networks 1992). A network learns its training
-videos by heart, even those that show nothing, so they cannot tell which videos to trust.
+A study is a *bag* of videos. Both methods are fitted after training, on the predictions and features of the frozen
+model for the validation studies, as in stacking (Wolpert, Neural Networks 1992). A network memorises its training
+videos, even the uninformative ones, so these cannot show which videos to trust.
 """
 
 from __future__ import annotations
@@ -33,25 +34,32 @@ if TYPE_CHECKING:
     from medvid.fitting.session import Session
 
 State = dict[str, Tensor]
-Labelled = tuple[Bag, Case]
+LabelledStudy = tuple[Bag, Case]
 
 WIDTH = 128
 """Hidden units of the attention."""
-STEPS, STUDIES, DRAWN, DROPPED = 300, 32, 8, 0.3
-"""Steps of its fit; studies per step; videos drawn of each; probability of dropping one of them."""
-FOLDS, EVERY = 5, 5
-"""Folds that choose the number of steps, and how often they are scored."""
+STEPS = 300
+"""The largest number of optimiser steps that fit the attention."""
+STUDIES_PER_STEP = 32
+MAX_VIDEOS_PER_STUDY = 8
+"""The number of videos that a step samples from each study."""
+DROP_PROBABILITY = 0.3
+"""The probability that a step drops one of a study's sampled videos."""
+NUM_FOLDS = 5
+"""The folds of the cross-validation that chooses the number of steps."""
+SNAPSHOT_INTERVAL = 5
+"""The number of steps between the snapshots that this cross-validation scores."""
 
 
 @dataclass(frozen=True)
-class Bags:
+class StudyBatch:
     """S studies, padded to N videos.
 
     Attributes:
         inputs: what the weights are computed from, [S,N,D].
         present: which videos count, bool [S,N].
-        answers: by output, [S,N,K].
-        true: by output, in the form of an answer, [S,K]; NaN where unknown.
+        answers: the predictions for each video, by output, [S,N,K].
+        true: the targets, by output, encoded like a prediction, [S,K]; NaN where unknown.
     """
 
     inputs: Tensor
@@ -60,111 +68,123 @@ class Bags:
     true: Mapping[OutputSpec, Tensor]
 
     @classmethod
-    def of(cls, studies: Sequence[Labelled], outputs: Sequence[OutputSpec], inputs: Callable[[Bag], Tensor]) -> Bags:
-        """Stack some studies."""
+    def from_studies(
+        cls, studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], inputs: Callable[[Bag], Tensor]
+    ) -> StudyBatch:
+        """Stack studies into a batch; ``inputs`` returns the features [videos,D] of a bag."""
 
-        def padded(part: Callable[[Bag], Tensor]) -> Tensor:
-            return pad_sequence([part(bag) for bag, _ in studies], batch_first=True)
+        def pad(tensors: list[Tensor]) -> Tensor:
+            return pad_sequence(tensors, batch_first=True)
 
+        bags = [bag for bag, _ in studies]
         return cls(
-            padded(inputs),
-            padded(lambda bag: bag.readable[bag.readable]),
-            {o: pad_sequence([bag.answers[o.name] for bag, _ in studies], batch_first=True) for o in outputs},
-            {output: torch.stack([_truth(study, output) for _, study in studies]) for output in outputs},
+            pad([inputs(bag) for bag in bags]),
+            pad([bag.readable[bag.readable] for bag in bags]),
+            {output: pad([bag.answers[output.name] for bag in bags]) for output in outputs},
+            {output: torch.stack([_encode_target(study, output) for _, study in studies]) for output in outputs},
         )
 
     def loss(self, scores: Tensor) -> Tensor:
         """Return the loss of pooling with the softmax of scores [S,N,H]: log loss, or squared standardised error."""
         total = scores.new_zeros(())
         weights = scores.masked_fill(~self.present[..., None], -torch.inf).softmax(1)
-        for output, own in _by_output(weights, list(self.answers)).items():
-            answer, known = (own * self.answers[output]).sum(1), ~self.true[output].isnan()
+        for output, output_weights in _split_by_output(weights, list(self.answers)).items():
+            prediction = (output_weights * self.answers[output]).sum(1)
+            is_known = ~self.true[output].isnan()
             true = self.true[output].nan_to_num()
             if task_of(output).numeric:
-                errors = ((answer - true) / torch.tensor(output.scale or 1.0)) ** 2
+                errors = ((prediction - true) / torch.tensor(output.scale or 1.0)) ** 2
             else:
-                errors = F.binary_cross_entropy(answer.clamp(1e-6, 1 - 1e-6), true, reduction="none")
-            total = total + (errors * known).sum() / known.sum().clamp(min=1)
+                errors = F.binary_cross_entropy(prediction.clamp(1e-6, 1 - 1e-6), true, reduction="none")
+            total = total + (errors * is_known).sum() / is_known.sum().clamp(min=1)
         return total
 
 
-def _truth(study: Case, output: OutputSpec) -> Tensor:
-    """Return the answer [K] of a model that is right and sure."""
-    places = torch.arange(len(task_of(output).labels(output)))
+def _encode_target(study: Case, output: OutputSpec) -> Tensor:
+    """Return a study's target as the prediction [K] of a perfect model."""
+    indices = torch.arange(len(task_of(output).labels(output)))
     true = torch.tensor(study.targets.get(output.name, math.nan), dtype=torch.float32)
     if task_of(output).several or true.isnan():
-        return true.expand(len(places))
-    return (places == true if are_shares(output) else places < true).float()
+        return true.expand(len(indices))
+    if are_shares(output):  # classes: one-hot
+        return (indices == true).float()
+    return (indices < true).float()  # grades: 1 for each threshold that is exceeded
 
 
-def _heads(outputs: Sequence[OutputSpec]) -> list[int]:
-    """Each number and each label has weights of its own; the classes or grades of an output share theirs."""
+def _count_heads(outputs: Sequence[OutputSpec]) -> list[int]:
+    """Return each output's number of weight heads: one per number or label, and one for all classes or grades."""
     return [len(output.classes) if task_of(output).several else 1 for output in outputs]
 
 
-def _by_output(weights: Tensor, outputs: Sequence[OutputSpec]) -> dict[OutputSpec, Tensor]:
-    return dict(zip(outputs, torch.split(weights, _heads(outputs), -1), strict=True))
+def _split_by_output(weights: Tensor, outputs: Sequence[OutputSpec]) -> dict[OutputSpec, Tensor]:
+    return dict(zip(outputs, torch.split(weights, _count_heads(outputs), -1), strict=True))
 
 
-def _read(session: Session, layer: str | None = None) -> list[Labelled]:
-    """Predict the annotated validation studies, each process its share.
+def _predict_validation_studies(session: Session, layer: str | None = None) -> list[LabelledStudy]:
+    """Predict the annotated validation studies. Each process predicts its shard, and all receive the result.
 
     Raises:
         DataError: none can be read.
     """
     accelerator = session.accelerator
     outputs = session.info.outputs
-    found = {}
+    bags = {}
     studies = [study for study in session.list_cases_to_score("val") if has_target(study, *outputs)]
     group = create_waiting_group(accelerator.num_processes)
     for study in session.progress.track(studies[accelerator.process_index :: accelerator.num_processes], "pooling"):
-        with suppress(DataError):  # validation has named it
-            found[study.case_id] = read_bag(session.network, outputs, study, session.scorer.windows, layer)
-    found = gather_results(found, accelerator.num_processes, group)
-    if not found:
+        with suppress(DataError):  # validation has already reported it
+            bags[study.case_id] = read_bag(session.network, outputs, study, session.scorer.windows, layer)
+    bags = gather_results(bags, accelerator.num_processes, group)
+    if not bags:
         raise DataError("No validation study can be read, so the pooling cannot be fitted. See: medvid-run data check")
-    return [(found[study.case_id], study) for study in studies if study.case_id in found]
+    return [(bags[study.case_id], study) for study in studies if study.case_id in bags]
 
 
-def _packed(state: State) -> str:
+def _encode_state(state: State) -> str:
     return base64.b64encode(save({key: value.detach().clone() for key, value in state.items()})).decode()
 
 
-def _fitted(model: nn.Module) -> State:
+def _load_fitted_state(model: nn.Module) -> State:
     return dict(load(base64.b64decode(describe(model).pooling["fitted"])))
 
 
-def _pooled(model: nn.Module, bag: Bag, outputs: Sequence[OutputSpec], scores: Tensor) -> dict[str, Tensor]:
-    weights = {o.name: own for o, own in _by_output(scores.softmax(0), describe(model).outputs).items()}
+def _pool_with_scores(model: nn.Module, bag: Bag, outputs: Sequence[OutputSpec], scores: Tensor) -> dict[str, Tensor]:
+    weights_by_output = _split_by_output(scores.softmax(0), describe(model).outputs)
+    weights = {output.name: output_weights for output, output_weights in weights_by_output.items()}
     return pooled(bag, outputs, lambda output: weights[output.name])
 
 
 def fit_views(session: Session) -> str:
     """Fit the weights of the views."""
-    state = view_scores(_read(session), session.info.outputs)
+    state = view_scores(_predict_validation_studies(session), session.info.outputs)
     if len(state) == 1:
         session.note("the videos do not differ in their view (column view): study.pool=views gives the mean")
-    return _packed(state)
+    return _encode_state(state)
 
 
-def view_scores(studies: Sequence[Labelled], outputs: Sequence[OutputSpec]) -> State:
+def view_scores(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec]) -> State:
     """Return the logarithm of each view's weights [H]; a penalty keeps them near 0 if there are few studies."""
     names = sorted({view for bag, _ in studies for view in bag.views})
-    bags = Bags.of(studies, outputs, lambda bag: torch.eye(len(names))[[names.index(view) for view in bag.views]])
-    scores = torch.zeros(len(names), sum(_heads(outputs)), requires_grad=True)
+    bags = StudyBatch.from_studies(
+        studies, outputs, lambda bag: torch.eye(len(names))[[names.index(view) for view in bag.views]]
+    )
+    scores = torch.zeros(len(names), sum(_count_heads(outputs)), requires_grad=True)
     optimizer = torch.optim.Adam([scores], lr=0.1)
     for _ in range(200):
         optimizer.zero_grad()
-        torch.autograd.backward(bags.loss(bags.inputs @ scores) + 0.05 * scores.square().mean(1).sum() / len(studies))
+        data_loss = bags.loss(bags.inputs @ scores)
+        penalty = 0.05 * scores.square().mean(1).sum() / len(studies)
+        torch.autograd.backward(data_loss + penalty)
         optimizer.step()
     return dict(zip(names, scores.detach(), strict=True))
 
 
 def views(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> dict[str, Tensor]:
-    """Σ w[view] p / Σ w[view]. A view that the fit has not seen gets the geometric mean of the weights."""
-    bag, state = read_bag(model, outputs, study, windows), _fitted(model)
+    """Pool a study by view: Σ w[view] p / Σ w[view]. An unseen view gets the geometric mean of the weights."""
+    bag = read_bag(model, outputs, study, windows)
+    state = _load_fitted_state(model)
     unseen = torch.stack(list(state.values())).mean(0)
-    return _pooled(model, bag, outputs, torch.stack([state.get(view, unseen) for view in bag.views]))
+    return _pool_with_scores(model, bag, outputs, torch.stack([state.get(view, unseen) for view in bag.views]))
 
 
 def _inputs(bag: Bag) -> Tensor:
@@ -180,54 +200,65 @@ def gated(state: State, inputs: Tensor) -> Tensor:
 def fit_attention(session: Session) -> str:
     """Fit the attention."""
     config = session.config
-    state = attention_state(_read(session, config.study.features), session.info.outputs, config.seed)
+    state = attention_state(
+        _predict_validation_studies(session, config.study.features), session.info.outputs, config.seed
+    )
     if not state["w"].any():
         session.note(
             "attention did not beat the mean, so all videos get the same weight. It may need a larger split.val"
         )
-    return _packed(state)
+    return _encode_state(state)
 
 
-def attention_state(studies: Sequence[Labelled], outputs: Sequence[OutputSpec], seed: int) -> State:
+def attention_state(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], seed: int) -> State:
     """Return the parameters of `gated`. Cross-validation over patients chooses how long they are fitted, if at all."""
     patients = dict.fromkeys(study.group_id for _, study in studies)
-    fold_of = {patient: number % FOLDS for number, patient in enumerate(patients)}
-    losses = torch.zeros(STEPS // EVERY + 1)
-    for fold in set(fold_of.values()) if len(patients) > 1 else ():
-        held_out = Bags.of([pair for pair in studies if fold_of[pair[1].group_id] == fold], outputs, _inputs)
-        rest = [pair for pair in studies if fold_of[pair[1].group_id] != fold]
-        losses += torch.stack([held_out.loss(gated(state, held_out.inputs)) for state in _course(rest, outputs, seed)])
-    return next(itertools.islice(_course(studies, outputs, seed), int(losses.argmin()), None))
+    fold_of_patient = {patient: index % NUM_FOLDS for index, patient in enumerate(patients)}
+    losses = torch.zeros(STEPS // SNAPSHOT_INTERVAL + 1)
+    if len(patients) > 1:
+        for fold in set(fold_of_patient.values()):
+            held_out_studies = [(bag, study) for bag, study in studies if fold_of_patient[study.group_id] == fold]
+            training_studies = [(bag, study) for bag, study in studies if fold_of_patient[study.group_id] != fold]
+            held_out = StudyBatch.from_studies(held_out_studies, outputs, _inputs)
+            snapshots = _course(training_studies, outputs, seed)
+            losses += torch.stack([held_out.loss(gated(state, held_out.inputs)) for state in snapshots])
+    best_snapshot = int(losses.argmin())
+    return next(itertools.islice(_course(studies, outputs, seed), best_snapshot, None))
 
 
-def _course(studies: Sequence[Labelled], outputs: Sequence[OutputSpec], seed: int) -> Iterator[State]:
-    """Yield the parameters every few steps of a fit that starts from equal weights, that is from the mean."""
-    chance, every = torch.Generator().manual_seed(seed), torch.cat([_inputs(bag) for bag, _ in studies])
-    learnt = {name: torch.randn(every.shape[1], WIDTH, generator=chance) / every.shape[1] ** 0.5 for name in "VU"}
-    learnt["w"] = torch.zeros(WIDTH, sum(_heads(outputs)))
-    optimizer = torch.optim.AdamW([value.requires_grad_() for value in learnt.values()], lr=3e-3, weight_decay=0.1)
-    spread = every.std(0, correction=0)
-    state = {**learnt, "mean": every.mean(0), "std": spread.masked_fill(spread < 1e-6, 1)}
+def _course(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], seed: int) -> Iterator[State]:
+    """Train the attention, and yield snapshots of its parameters. The first has equal weights, which give the mean."""
+    generator = torch.Generator().manual_seed(seed)
+    all_inputs = torch.cat([_inputs(bag) for bag, _ in studies])
+    num_features = all_inputs.shape[1]
+    parameters = {name: torch.randn(num_features, WIDTH, generator=generator) / num_features**0.5 for name in "VU"}
+    parameters["w"] = torch.zeros(WIDTH, sum(_count_heads(outputs)))
+    optimizer = torch.optim.AdamW([value.requires_grad_() for value in parameters.values()], lr=3e-3, weight_decay=0.1)
+    std = all_inputs.std(0, correction=0)
+    state = {**parameters, "mean": all_inputs.mean(0), "std": std.masked_fill(std < 1e-6, 1)}
     for step in range(STEPS + 1):
-        if step % EVERY == 0:
+        if step % SNAPSHOT_INTERVAL == 0:
             yield {key: value.detach().clone() for key, value in state.items()}
-        chosen = torch.randperm(len(studies), generator=chance)[:STUDIES].tolist()
-        bags = Bags.of([studies[number] for number in chosen], outputs, _inputs)
-        scores = gated(state, bags.inputs).masked_fill(~_drawn(bags.present, chance)[..., None], -torch.inf)
+        study_indices = torch.randperm(len(studies), generator=generator)[:STUDIES_PER_STEP].tolist()
+        bags = StudyBatch.from_studies([studies[index] for index in study_indices], outputs, _inputs)
+        is_sampled = _sample_videos(bags.present, generator)
+        scores = gated(state, bags.inputs).masked_fill(~is_sampled[..., None], -torch.inf)
         optimizer.zero_grad()
         torch.autograd.backward(bags.loss(scores))
         optimizer.step()
 
 
-def _drawn(present: Tensor, chance: torch.Generator) -> Tensor:
-    """Draw the videos of a step, bool [S,N]; at least one of each study."""
-    ranks = (torch.rand(present.shape, generator=chance) - present.float()).argsort(1).argsort(1)
-    counts = present.sum(1).clamp(max=DRAWN) - (torch.rand(len(present), generator=chance) < DROPPED).long()
+def _sample_videos(present: Tensor, generator: torch.Generator) -> Tensor:
+    """Sample the videos of a step, bool [S,N]; at least one of each study."""
+    # A random order in which the videos that are present come before the padding.
+    ranks = (torch.rand(present.shape, generator=generator) - present.float()).argsort(1).argsort(1)
+    drops_one = torch.rand(len(present), generator=generator) < DROP_PROBABILITY
+    counts = present.sum(1).clamp(max=MAX_VIDEOS_PER_STUDY) - drops_one.long()
     return ranks < counts.clamp(min=1)[:, None]
 
 
 def attention(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> dict[str, Tensor]:
-    """Σ a p, where a is the softmax of `gated` over the videos. It reads their features and all their answers."""
+    """Pool a study by attention: Σ a p, where a is the softmax of `gated` over the videos' features and predictions."""
     info = describe(model)
     bag = read_bag(model, info.outputs, study, windows, info.pooling["features"])
-    return _pooled(model, bag, outputs, gated(_fitted(model), _inputs(bag)))
+    return _pool_with_scores(model, bag, outputs, gated(_load_fitted_state(model), _inputs(bag)))

@@ -1,4 +1,4 @@
-"""From features of frames to the requested outputs: pooling that can stream, and one linear head per output."""
+"""Temporal pooling that can run on a stream, and one linear prediction head per output."""
 
 from collections.abc import Sequence
 from typing import NamedTuple, cast
@@ -11,7 +11,7 @@ from medvid_core.tasks import task_of
 
 
 class PoolState(NamedTuple):
-    """The state of a pool after the frames so far: a weighted sum, kept in range by the largest weight's logarithm.
+    """The running state of a `Pool`: a softmax-weighted sum, shifted by the largest score for numerical stability.
 
     Attributes:
         largest: [B], largest score so far; -inf before the first frame.
@@ -25,9 +25,9 @@ class PoolState(NamedTuple):
 
 
 class Pool(nn.Module):
-    """Weighted mean over the frames so far: equal weights (``mean``), or softmax of a learnt score (``attention``).
+    """Weighted mean over the frames so far: equal weights (``mean``), or softmax of a learned score (``attention``).
 
-    Running maximum and sums (Milakov & Gimelshein, 2018, algorithm 3), so a stream needs neither future nor past
+    It uses the online softmax (Milakov & Gimelshein, 2018, algorithm 3), so a stream needs neither future nor past
     frames, and gives the same result as the whole clip.
     """
 
@@ -47,9 +47,9 @@ class Pool(nn.Module):
         largest = torch.maximum(state.largest, scores.detach().amax(1))  # only for range: it cancels in the result
         shift = largest.masked_fill(largest.isinf(), 0)  # no frame yet: every weight is exp(-inf)
         weights = (scores - shift[:, None]).exp()
-        kept = (state.largest - shift).exp()
-        weight = kept * state.weight + weights.sum(1)
-        total = kept[:, None] * state.total + (weights[..., None] * features).sum(1)
+        rescale = (state.largest - shift).exp()
+        weight = rescale * state.weight + weights.sum(1)
+        total = rescale[:, None] * state.total + (weights[..., None] * features).sum(1)
         pooled = total / weight.clamp(min=torch.finfo(weight.dtype).tiny)[:, None]
         return pooled, PoolState(largest, weight, total)
 
@@ -83,7 +83,7 @@ class Regression(nn.Module):
         return cast(Tensor, self.linear(x))
 
 
-def _head(width: int, output: OutputSpec) -> nn.Module:
+def _build_head(width: int, output: OutputSpec) -> nn.Module:
     if output.task == "regression":
         return Regression(width, len(output.classes))
     if output.task == "ordinal":
@@ -104,8 +104,8 @@ class Heads(nn.Module):
         super().__init__()
         self.outputs = tuple(outputs)
         self.dropout = nn.Dropout(dropout)
-        # by number, as not every output name is a valid module name
-        self.heads = nn.ModuleList(_head(width, output) for output in outputs)
+        # a list and not a dict, because not every output name is a valid module name
+        self.heads = nn.ModuleList(_build_head(width, output) for output in outputs)
         self.of_frames = {output.name for output in outputs if task_of(output).belongs_to == "frame"}
 
     def forward(self, frames: Tensor | None, pooled: Tensor) -> dict[str, Tensor]:
@@ -115,12 +115,12 @@ class Heads(nn.Module):
             frames: features [B,T,D]; None if the network has no features of single frames and no output needs them.
             pooled: features of the clip [B,D].
         """
-        found = {}
+        predictions = {}
         for output, head in zip(self.outputs, self.heads, strict=True):
             if output.name in self.of_frames:
                 assert frames is not None
                 value = head(self.dropout(frames))
-                found[output.name] = value[..., 0] if output.task == "anomaly" else value
+                predictions[output.name] = value[..., 0] if output.task == "anomaly" else value
             else:
-                found[output.name] = head(self.dropout(pooled))
-        return found
+                predictions[output.name] = head(self.dropout(pooled))
+        return predictions

@@ -1,4 +1,4 @@
-"""A timm image network as a feature pyramid, and U-Net's way from its levels back to pixels."""
+"""A timm image network as a feature pyramid encoder, and a U-Net decoder for its levels."""
 
 import math
 from collections.abc import Sequence
@@ -18,32 +18,32 @@ from medvid_standard.layers.backbone import (
     try_backbone,
 )
 
-LEAST_LEVELS = 3
-"""A network with maps of fewer sizes gets finer levels from convolutions of the frame, as a ViT does."""
+MIN_LEVELS = 3
+"""A network with fewer feature map sizes gets extra fine levels from convolutions of the frame, as a ViT does."""
 
 VIT_REDUCTIONS = (8, 16, 32)
 """The levels that are made of a ViT's maps. Finer ones come from convolutions of the frame."""
 
-FLAT = 1e-3
+STANDARDISE_EPS = 1e-3
 """Added to the variance of a normalised frame, so that the noise of a blank one is not amplified: two grey levels."""
 
-SURROUNDINGS = 15
+CONTRAST_WINDOW = 15
 """The side, in pixels, of the square whose mean `LocalContrast` subtracts from each pixel."""
 
 
 class Pyramid(nn.Module):
-    """The feature maps of a timm network, from fine to coarse, each narrowed for the `UpPath`.
+    """The feature maps of a timm network, from fine to coarse, each projected to fewer channels for the `UpPath`.
 
     A plain Vision Transformer has maps of one size. Those of evenly spaced blocks are resized to its coarse levels, as
     in DPT (Ranftl et al., ICCV 2021). Two strided convolutions of the frame give the fine levels, which show the edges
     within a patch.
 
     Args:
-        name: what timm calls the network, e.g. ``resnet18`` or ``vit_small_patch14_dinov2``.
-        channels: of the frames.
+        name: timm's name of the network, e.g. ``resnet18`` or ``vit_small_patch14_dinov2``.
+        channels: the number of channels of the frames.
         width: channels of the level at a quarter of the frame's size. They double from level to level, up to four
             times as many.
-        coarsest: levels that reduce the frame by more than this factor are left out, with their stages.
+        coarsest: levels that downsample the frame by more than this factor are removed, with their stages.
         standardise: whether each channel of each frame is first scaled to mean 0 and variance 1.
         full_resolution: whether to add a finest level with the size of the frames, which timm's networks lack.
         local_contrast: whether the frames first pass through `LocalContrast`.
@@ -51,7 +51,7 @@ class Pyramid(nn.Module):
     Attributes:
         net: timm's network, under timm's parameter names.
         widths: channels of each level.
-        reductions: the factor by which each level reduces the frame.
+        reductions: the factor by which each level downsamples the frame.
 
     Raises:
         ConfigError: timm has no such network, or it gives no feature maps.
@@ -68,7 +68,7 @@ class Pyramid(nn.Module):
         local_contrast: bool = False,
     ) -> None:
         super().__init__()
-        self.standardise = nn.InstanceNorm2d(channels, eps=FLAT) if standardise else nn.Identity()
+        self.standardise = nn.InstanceNorm2d(channels, eps=STANDARDISE_EPS) if standardise else nn.Identity()
         self.local_contrast = LocalContrast() if local_contrast else nn.Identity()
         self.net = create_backbone(name, channels)
         if not hasattr(self.net, "forward_intermediates") or not hasattr(self.net, "prune_intermediate_layers"):
@@ -77,32 +77,35 @@ class Pyramid(nn.Module):
                 "convnext_tiny or vit_small_patch14_dinov2."
             )
         maps = _list_maps(self.net, channels)
-        sizes = {level.reduction: level for level in maps}  # the last map of each size
-        levels = [level for reduction, level in sizes.items() if reduction <= coarsest]
-        self.is_vit = len(sizes) == 1 or not levels
+        maps_by_reduction = {level.reduction: level for level in maps}  # the last map of each size
+        levels = [level for reduction, level in maps_by_reduction.items() if reduction <= coarsest]
+        self.is_vit = len(maps_by_reduction) == 1 or not levels
         if self.is_vit:
-            levels = _spread_blocks(_list_maps(self.net, channels, norm=True), coarsest)  # SAM's norm narrows them
+            levels = _select_vit_blocks(_list_maps(self.net, channels, norm=True), coarsest)  # SAM's norm narrows them
         self.indices = [level.number for level in levels]
         prune_backbone(self.net, self.indices, prune_norm=not self.is_vit)
         self.reductions = [level.reduction for level in levels]
         self.widths = [_choose_width(width, level.reduction) for level in levels]
         self.narrow = nn.ModuleList(
-            _convolution(level.channels, outputs, 1) for level, outputs in zip(levels, self.widths, strict=True)
+            _make_conv_block(level.channels, outputs, 1) for level, outputs in zip(levels, self.widths, strict=True)
         )
         self.details = nn.ModuleList()
-        if self.is_vit or len(levels) < LEAST_LEVELS:
+        if self.is_vit or len(levels) < MIN_LEVELS:
             finer = [reduction for reduction in (2, 4, 8, 16) if reduction < self.reductions[0]]
             self.reductions = [*finer, *self.reductions]
             self.widths = [_choose_width(width, reduction) for reduction in self.reductions]
             for inputs, outputs in pairwise([channels, *self.widths[: len(finer)]]):
                 self.details.append(
-                    nn.Sequential(_convolution(inputs, outputs, 3, 2), _convolution(outputs, outputs, 3))
+                    nn.Sequential(_make_conv_block(inputs, outputs, 3, 2), _make_conv_block(outputs, outputs, 3))
                 )
         self.finest = None
         if full_resolution:
             self.reductions.insert(0, 1)
-            self.widths.insert(0, fine := max(1, 3 * width // 8))
-            self.finest = nn.Sequential(_convolution(channels, fine, 3), _convolution(fine, fine, 3))
+            finest_width = max(1, 3 * width // 8)
+            self.widths.insert(0, finest_width)
+            self.finest = nn.Sequential(
+                _make_conv_block(channels, finest_width, 3), _make_conv_block(finest_width, finest_width, 3)
+            )
         self.to(memory_format=torch.channels_last)  # a third less time on a CPU
 
     def forward(self, frames: Tensor) -> list[Tensor]:
@@ -138,12 +141,12 @@ class LocalContrast(nn.Module):
 
     def forward(self, frames: Tensor) -> Tensor:
         """[M,C,H,W] -> [M,C,H,W]."""
-        rows = F.avg_pool2d(frames, (SURROUNDINGS, 1), 1, (SURROUNDINGS // 2, 0), count_include_pad=False)
-        return frames - F.avg_pool2d(rows, (1, SURROUNDINGS), 1, (0, SURROUNDINGS // 2), count_include_pad=False)
+        rows = F.avg_pool2d(frames, (CONTRAST_WINDOW, 1), 1, (CONTRAST_WINDOW // 2, 0), count_include_pad=False)
+        return frames - F.avg_pool2d(rows, (1, CONTRAST_WINDOW), 1, (0, CONTRAST_WINDOW // 2), count_include_pad=False)
 
 
 class _Level(NamedTuple):
-    """A feature map: its number in timm, its channels, and the factor by which it reduces the frame."""
+    """A feature map: its index in timm, its channels, and the factor by which it downsamples the frame."""
 
     number: int
     channels: int
@@ -159,10 +162,10 @@ def _list_maps(net: Any, channels: int, norm: bool = False) -> list[_Level]:
     return [_Level(index, shape[1], reductions[index]) for index, shape in enumerate(shapes)]
 
 
-def _spread_blocks(maps: Sequence[_Level], coarsest: int) -> list[_Level]:
+def _select_vit_blocks(maps: Sequence[_Level], coarsest: int) -> list[_Level]:
     """Choose a block of a ViT for each coarse level, at even distances up to the last block."""
     reductions = [reduction for reduction in VIT_REDUCTIONS if reduction <= coarsest][: len(maps)]
-    blocks = [maps[len(maps) * number // len(reductions) - 1] for number in range(1, len(reductions) + 1)]
+    blocks = [maps[len(maps) * position // len(reductions) - 1] for position in range(1, len(reductions) + 1)]
     return [block._replace(reduction=reduction) for block, reduction in zip(blocks, reductions, strict=True)]
 
 
@@ -180,7 +183,7 @@ class UpPath(nn.Module):
     def __init__(self, widths: Sequence[int]) -> None:
         super().__init__()
         self.steps = nn.ModuleList(
-            nn.Sequential(_convolution(coarse + fine, fine, 3), _convolution(fine, fine, 3))
+            nn.Sequential(_make_conv_block(coarse + fine, fine, 3), _make_conv_block(fine, fine, 3))
             for coarse, fine in pairwise(reversed(widths))
         )
         self.to(memory_format=torch.channels_last)
@@ -198,6 +201,7 @@ def resized(maps: Tensor, like: Tensor) -> Tensor:
     return F.interpolate(maps, size=like.shape[-2:], mode="bilinear", align_corners=False)
 
 
-def _convolution(inputs: int, outputs: int, side: int, stride: int = 1) -> nn.Module:
-    convolution = nn.Conv2d(inputs, outputs, side, stride, padding=side // 2, bias=False)
-    return nn.Sequential(convolution, nn.BatchNorm2d(outputs), nn.ReLU(inplace=True))
+def _make_conv_block(in_channels: int, out_channels: int, kernel_size: int, stride: int = 1) -> nn.Module:
+    """Return a convolution with batch normalisation and ReLU."""
+    convolution = nn.Conv2d(in_channels, out_channels, kernel_size, stride, padding=kernel_size // 2, bias=False)
+    return nn.Sequential(convolution, nn.BatchNorm2d(out_channels), nn.ReLU(inplace=True))

@@ -1,4 +1,8 @@
-"""Temporal networks over the sequence of frames: Mamba, GRU, Transformer, or none."""
+"""Temporal networks over a sequence of frame features: Mamba, GRU, Transformer, dilated convolutions, or none.
+
+Each maps features [B,T,D] to [B,T,D]. The mask ``real`` [B,T] is false for padding frames. The causal networks can also
+run on a stream, through ``initial_state`` and ``step``.
+"""
 
 from typing import Any, cast
 
@@ -13,7 +17,7 @@ State = tuple[Any, ...]
 
 
 class RMSNorm(nn.RMSNorm):
-    """Normalises in the type of its weights. Not every device's autocast does, and the fused kernel needs it."""
+    """RMSNorm that casts its input to the weights' dtype. The fused kernel needs that, and not every autocast does."""
 
     def forward(self, x: Tensor) -> Tensor:
         """[...,D] -> [...,D]."""
@@ -42,13 +46,13 @@ class MambaLayer(nn.Module):
         return self.mixer.initial_state(batch)
 
     def step(self, x: Tensor, state: MixerState) -> tuple[Tensor, MixerState]:
-        """Go on with a stream."""
+        """Process the next frames [B,T,D] of a stream; return their output and the new state."""
         assert isinstance(self.mixer, MambaMixer)
         try:
-            y, after = self.mixer.step(self.norm(x), state)
+            y, next_state = self.mixer.step(self.norm(x), state)
         except ScanError as error:  # the backend cannot be used here
             raise ConfigError(f"{error} Say which with model.scan_backend.") from error
-        return x + y, after
+        return x + y, next_state
 
 
 class MambaStack(nn.Module):
@@ -59,7 +63,7 @@ class MambaStack(nn.Module):
         layers: number of layers.
         state: states N of each channel.
         bidirectional: also look ahead; such a network cannot stream.
-        dropout: probability behind each mixer.
+        dropout: the dropout probability after each mixer.
         scan_backend: see `medvid_scan`.
     """
 
@@ -90,12 +94,12 @@ class MambaStack(nn.Module):
         return tuple(cast(MambaLayer, layer).initial_state(batch) for layer in self.layers)
 
     def step(self, x: Tensor, state: State) -> tuple[Tensor, State]:
-        """Go on with a stream by frames [B,T,D]."""
-        after = []
-        for layer, before in zip(self.layers, state, strict=True):
-            x, found = cast(MambaLayer, layer).step(x, before)
-            after.append(found)
-        return cast(Tensor, self.norm(x)), tuple(after)
+        """Process the next frames [B,T,D] of a stream; return their output and the new state."""
+        next_states = []
+        for layer, layer_state in zip(self.layers, state, strict=True):
+            x, next_state = cast(MambaLayer, layer).step(x, layer_state)
+            next_states.append(next_state)
+        return cast(Tensor, self.norm(x)), tuple(next_states)
 
 
 class GRUStack(nn.Module):
@@ -118,13 +122,13 @@ class GRUStack(nn.Module):
         return (like.new_zeros(self.gru.num_layers, batch, self.gru.hidden_size),)
 
     def step(self, x: Tensor, state: State) -> tuple[Tensor, State]:
-        """Go on with a stream by frames [B,T,D]."""
+        """Process the next frames [B,T,D] of a stream; return their output and the new state."""
         y, hidden = self.gru(x, state[0])
         return y, (hidden,)
 
 
 class TransformerStack(nn.Module):
-    """Transformer encoder (Vaswani et al., 2017) with learnt positions; every frame sees every other.
+    """Transformer encoder (Vaswani et al., 2017) with learned position embeddings and non-causal attention.
 
     Positions of clips longer than ``longest`` are interpolated.
     """
@@ -147,17 +151,17 @@ class TransformerStack(nn.Module):
             positions = nn.functional.interpolate(
                 self.positions.transpose(1, 2), size=length, mode="linear", align_corners=True
             ).transpose(1, 2)
-        seen = real | ~real.any(1, keepdim=True)  # a clip of padding alone would give NaN
-        return cast(Tensor, self.encoder(x + positions, src_key_padding_mask=~seen))
+        is_attended = real | ~real.any(1, keepdim=True)  # a clip of padding alone would give NaN
+        return cast(Tensor, self.encoder(x + positions, src_key_padding_mask=~is_attended))
 
 
 class DilatedStack(nn.Module):
-    """One stage of MS-TCN: residual convolutions over three frames, ever further apart (Farha & Gall, CVPR 2019, 3.1).
+    """One stage of MS-TCN: residual temporal convolutions with growing dilation (Farha & Gall, CVPR 2019, 3.1).
 
     Args:
         width: features D.
         layers: number of layers; the l-th, from 0, sees the frames 2^l before and after.
-        dropout: probability behind each layer.
+        dropout: the dropout probability after each layer.
     """
 
     def __init__(self, width: int, layers: int = 8, dropout: float = 0.0) -> None:
@@ -174,10 +178,10 @@ class DilatedStack(nn.Module):
 
     def forward(self, x: Tensor, real: Tensor) -> Tensor:
         """[B,T,D] -> [B,T,D]; frames that are not ``real`` [B,T] count as zero, as those beyond the ends do."""
-        seen = real[:, None].to(x)
-        x = x.transpose(1, 2) * seen
+        real_mask = real[:, None].to(x)
+        x = x.transpose(1, 2) * real_mask
         for layer in self.layers:
-            x = (x + layer(x)) * seen
+            x = (x + layer(x)) * real_mask
         return x.transpose(1, 2)
 
 
@@ -192,7 +196,8 @@ class Refinement(nn.Module):
 
     def __init__(self, labels: int, width: int, layers: int) -> None:
         super().__init__()
-        self.enter, self.leave = nn.Linear(labels, width), nn.Linear(width, labels)
+        self.enter = nn.Linear(labels, width)
+        self.leave = nn.Linear(width, labels)
         self.stack = DilatedStack(width, layers)
 
     def forward(self, logits: Tensor, real: Tensor) -> Tensor:
@@ -202,7 +207,7 @@ class Refinement(nn.Module):
 
 
 class NoStack(nn.Module):
-    """Leaves the frames unchanged: the baseline without time."""
+    """The identity: the baseline without temporal modelling."""
 
     def forward(self, x: Tensor, real: Tensor) -> Tensor:
         """[B,T,D], unchanged."""
@@ -213,5 +218,5 @@ class NoStack(nn.Module):
         return ()
 
     def step(self, x: Tensor, state: State) -> tuple[Tensor, State]:
-        """Go on with a stream."""
+        """Return the next frames of a stream unchanged."""
         return x, ()

@@ -50,24 +50,26 @@ class Criterion:
         """Return the loss of each logit [...,K], for targets of the same shape."""
         weights = self._send_weights(logits)
         entropy = F.binary_cross_entropy_with_logits(logits, target, pos_weight=weights, reduction="none")
-        return entropy * (target - logits.sigmoid()).abs() ** self.gamma if self.gamma else entropy
+        if not self.gamma:
+            return entropy
+        return entropy * (target - logits.sigmoid()).abs() ** self.gamma
 
     def _send_weights(self, like: Tensor) -> Tensor | None:
         return send_constant(self.class_weights, like) if self.class_weights else None
 
 
 class ClassLoss:
-    """One criterion for the classes of one output, without further terms; see `sum_class_losses`.
+    """Cross-entropy or focal loss of one output, without regularisation terms; see `sum_class_losses`.
 
-    Its part is named ``<output>/<term>``. Anomalies have a second, ``<output>/video/<term>``, for videos that are
-    labelled only as a whole.
+    Its loss term is named ``<output>/<term>``. Anomalies have a second, ``<output>/video/<term>``, for videos that have
+    only a video-level label.
     """
 
     def __init__(self, criterion: Criterion, output: OutputSpec, term: str) -> None:
         self.criterion = criterion
         self.output = output
-        self.part = f"{output.name}/{term}"
-        self.video_part = f"{output.name}/video/{term}"
+        self.term_name = f"{output.name}/{term}"
+        self.video_term_name = f"{output.name}/video/{term}"
 
     def check_training(self, model: nn.Module, cases: Sequence[Case]) -> list[str]:
         """See `check_anomaly_labels`."""
@@ -77,25 +79,28 @@ class ClassLoss:
         """Return the number of labelled clips or frames."""
         name = self.output.name
         read_target = frame_target if task_of(self.output).belongs_to == "frame" else clip_target
-        counts = {self.part: read_target(batch, name)[1].sum()}
+        _, is_known = read_target(batch, name)
+        counts = {self.term_name: is_known.sum()}
         if self.output.task == "anomaly":
-            counts[self.video_part] = weak_target(batch, name)[1].sum()
+            _, is_weak = weak_target(batch, name)
+            counts[self.video_term_name] = is_weak.sum()
         return counts
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed loss."""
-        stages = list_stages(outputs, self.output)
-        parts: dict[str, Callable[..., Tensor]] = {self.part: sum_class_losses}
+        stage_logits = list_stage_outputs(outputs, self.output)
+        loss_functions: dict[str, Callable[..., Tensor]] = {self.term_name: sum_class_losses}
         if self.output.task == "anomaly":
-            parts[self.video_part] = sum_video_losses
-        return {
-            part: torch.stack([compute(self.criterion, self.output, logits, batch) for logits in stages]).sum()
-            for part, compute in parts.items()
-        }
+            loss_functions[self.video_term_name] = sum_video_losses
+        totals = {}
+        for term, compute_loss in loss_functions.items():
+            stage_losses = [compute_loss(self.criterion, self.output, logits, batch) for logits in stage_logits]
+            totals[term] = torch.stack(stage_losses).sum()
+        return totals
 
 
-def list_stages(outputs: Mapping[str, Tensor], output: OutputSpec) -> list[Tensor]:
-    """Return a network's prediction, followed by those of its earlier stages, ``<output>/stage<k>``."""
+def list_stage_outputs(outputs: Mapping[str, Tensor], output: OutputSpec) -> list[Tensor]:
+    """Return a network's final prediction, then those of its earlier refinement stages, ``<output>/stage<k>``."""
     earlier = [value for name, value in outputs.items() if name.startswith(f"{output.name}/stage")]
     return [at_least_float32(value) for value in (outputs[output.name], *earlier)]
 
@@ -112,28 +117,31 @@ def sum_class_losses(criterion: Criterion, output: OutputSpec, logits: Tensor, b
     | anomaly | the sigmoid of each frame's score |
     """
     read_target = frame_target if task_of(output).belongs_to == "frame" else clip_target
-    target, known = read_target(batch, output.name)
+    target, is_known = read_target(batch, output.name)
     if output.task == "classification":
-        losses = criterion.compute_categorical(logits, torch.where(known, target.long(), 0))
+        losses = criterion.compute_categorical(logits, torch.where(is_known, target.long(), 0))
     elif output.task == "frame_classification":
-        losses = criterion.compute_categorical(logits.flatten(0, 1), target.long().flatten()).view(known.shape)
+        losses = criterion.compute_categorical(logits.flatten(0, 1), target.long().flatten()).view(is_known.shape)
     elif output.task == "instants":
-        losses = criterion.compute_categorical(logits.mT, _spread_instants(target, logits))
+        losses = criterion.compute_categorical(logits.mT, _soften_instant_targets(target, logits))
     elif output.task == "multilabel":
         labels, is_labelled = split_known(target, logits)
         losses = mean_of_known(criterion.compute_binary(logits, labels), is_labelled)
     elif output.task == "ordinal":
-        losses = _compute_grade_losses(criterion, logits, torch.where(known, target, 0))
+        losses = _compute_grade_losses(criterion, logits, torch.where(is_known, target, 0))
     else:
         losses = criterion.compute_binary(logits, target.to(logits))
-    return torch.where(known, losses, 0).sum()
+    return torch.where(is_known, losses, 0).sum()
 
 
-def _spread_instants(target: Tensor, logits: Tensor) -> Tensor:
-    """Return the probabilities [B,K,T] to learn, given the class of each frame [B,T] and logits [B,T,K]."""
+def _soften_instant_targets(target: Tensor, logits: Tensor) -> Tensor:
+    """Return soft targets [B,K,T]: each frame's one-hot class, smoothed over time with the kernel [1, 2, 1] / 4.
+
+    ``target`` is the class of each frame [B,T], and ``logits`` [B,T,K] gives K, the device and the type.
+    """
     classes = torch.arange(logits.shape[2], device=logits.device)
-    marked = F.pad((target[:, None] == classes[:, None]).to(logits), (1, 1), "replicate")
-    return (marked[..., :-2] + 2 * marked[..., 1:-1] + marked[..., 2:]) / 4
+    one_hot = F.pad((target[:, None] == classes[:, None]).to(logits), (1, 1), "replicate")
+    return (one_hot[..., :-2] + 2 * one_hot[..., 1:-1] + one_hot[..., 2:]) / 4
 
 
 def _compute_grade_losses(criterion: Criterion, logits: Tensor, grades: Tensor) -> Tensor:
@@ -146,23 +154,23 @@ def _compute_grade_losses(criterion: Criterion, logits: Tensor, grades: Tensor) 
 
 
 def sum_video_losses(criterion: Criterion, output: OutputSpec, scores: Tensor, batch: Batch) -> Tensor:
-    """Return the sum of a criterion over the videos whose anomaly is labelled only as a whole; see `top_k_mean`."""
+    """Return the sum of a criterion over the videos that have only a video-level anomaly label; see `top_k_mean`."""
     label, is_weak = weak_target(batch, output.name)
     losses = criterion.compute_binary(top_k_mean(scores, batch["frame_real"]), label)
     return torch.where(is_weak, losses, 0).sum()
 
 
-def top_k_mean(scores: Tensor, real: Tensor) -> Tensor:
+def top_k_mean(scores: Tensor, is_real: Tensor) -> Tensor:
     """Return the mean [B] of the highest sixteenth (at least one) of the scores [B,T] of real frames.
 
     The video score of multiple-instance learning (Sultani et al., CVPR 2018; k = max(1, ceil(T/16)) as in Tian et al.,
     RTFM, ICCV 2021).
     """
-    count = real.sum(1)
+    count = is_real.sum(1)
     k = ((count + 15) // 16).clamp(min=1)
-    falling = scores.masked_fill(~real, -torch.inf).sort(1, descending=True).values
-    chosen = torch.arange(scores.shape[1], device=scores.device) < k[:, None]
-    return torch.where(chosen & falling.isfinite(), falling, 0).sum(1) / k
+    sorted_scores = scores.masked_fill(~is_real, -torch.inf).sort(1, descending=True).values
+    is_top_k = torch.arange(scores.shape[1], device=scores.device) < k[:, None]
+    return torch.where(is_top_k & sorted_scores.isfinite(), sorted_scores, 0).sum(1) / k
 
 
 def check_class_weights(key: str, weights: Sequence[float], output: OutputSpec) -> None:
@@ -172,10 +180,12 @@ def check_class_weights(key: str, weights: Sequence[float], output: OutputSpec) 
 
 
 def check_anomaly_labels(output: OutputSpec, model: nn.Module, cases: Sequence[Case]) -> list[str]:
-    """Refuse a network whose anomaly score is an error: labels would pull it to values that it cannot reach.
+    """Check that an anomaly output can be trained from labels.
+
+    It cannot if the network's score is a reconstruction or forecast error, which cannot reach the labels' values.
 
     Returns:
-        A note if videos are labelled abnormal as a whole and are longer than a clip: the label is then used for
+        A note if abnormal videos have only a video-level label and are longer than a clip: the label is then used for
         each clip, and many clips show nothing abnormal.
 
     Raises:
@@ -188,13 +198,13 @@ def check_anomaly_labels(output: OutputSpec, model: nn.Module, cases: Sequence[C
             f"This loss learns {output.name!r} from labels, and the score of this network is an error, which it learns "
             "to make small on normal videos. Set loss=normal-only, or model.anomaly=head where the model has it."
         )
-    longest = max((case.frames for case in cases if _is_abnormal_as_a_whole(case, output)), default=0)
-    length = _count_clip_frames(model)
-    if longest <= length:
+    longest_video = max((case.frames for case in cases if _is_abnormal_as_a_whole(case, output)), default=0)
+    clip_span = _count_clip_frames(model)
+    if longest_video <= clip_span:
         return []
     return [
-        f"{output.name}: videos of up to {longest} frames are labelled as a whole, and each clip of {length} is taught "
-        "their label, whatever it shows. Let clip.frames times clip.stride cover a video."
+        f"{output.name}: videos of up to {longest_video} frames are labelled as a whole, and each clip of {clip_span} "
+        "is taught their label, whatever it shows. Let clip.frames times clip.stride cover a video."
     ]
 
 

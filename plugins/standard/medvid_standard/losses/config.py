@@ -1,4 +1,4 @@
-"""Configurations of core's losses."""
+"""The settings of the standard losses."""
 
 from dataclasses import dataclass
 
@@ -36,8 +36,8 @@ class DiceCEConfig:
     """Sum of soft Dice and cross-entropy.
 
     Attributes:
-        dice_weight: factor of the Dice part.
-        cross_entropy_weight: factor of the cross-entropy part.
+        dice_weight: factor of the Dice term.
+        cross_entropy_weight: factor of the cross-entropy term.
         smooth: as in the Dice loss.
     """
 
@@ -107,8 +107,8 @@ class FocalTverskyConfig(FocalConfig, TverskyConfig):
         false_positive: as in the Tversky loss.
         false_negative: as in the Tversky loss.
         smooth: as in the Tversky loss.
-        focal_weight: factor of the focal part.
-        tversky_weight: factor of the Tversky part.
+        focal_weight: factor of the focal term.
+        tversky_weight: factor of the Tversky term.
     """
 
     focal_weight: float = 0.4
@@ -140,7 +140,7 @@ class ByTaskConfig:
     """Settings of the loss that uses the usual loss for the task of each output.
 
     Attributes:
-        label_smoothing: share of the probability spread over all classes (classification).
+        label_smoothing: fraction of the probability spread over all classes (classification).
         class_weights: one factor per class, for classification of clips and frames; for multilabel and anomaly, the
             factor of positives. Empty: all 1.
         regression: ``mse`` or ``huber``.

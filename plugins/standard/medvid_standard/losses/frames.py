@@ -9,11 +9,11 @@ from medvid_core.data.cases import UNLABELLED
 
 
 class FrameSelection(NamedTuple):
-    """M of the B·T frames of a batch.
+    """A selection of M of the B·T frames of a batch, possibly padded to a constant size.
 
     Attributes:
         indices: their indices among all frames, long [M].
-        is_selected: false for those that only fill up the selection, bool [M]; None if there are none.
+        is_selected: false for the frames that are only padding, bool [M]; None if there is no padding.
         clip_length: T.
     """
 
@@ -28,21 +28,21 @@ class FrameSelection(NamedTuple):
 
     def take(self, values: Tensor, fill: float = 0) -> Tensor:
         """Return the frames' values, [B,T,...] -> [M,...]. Not even a NaN of another frame gets into the result."""
-        taken = values.flatten(0, 1).index_select(0, self.indices)
+        selected = values.flatten(0, 1).index_select(0, self.indices)
         if self.is_selected is None:
-            return taken
-        return taken.masked_fill(~self.is_selected.view(-1, *[1] * (taken.ndim - 1)), fill)
+            return selected
+        return selected.masked_fill(~self.is_selected.view(-1, *[1] * (selected.ndim - 1)), fill)
 
     def take_masks(self, masks: Tensor) -> Tensor:
-        """Return the frames' masks, [B,T,H,W] -> [M,H,W]. Those that only fill up the selection are unlabelled."""
+        """Return the frames' masks, [B,T,H,W] -> [M,H,W]. Those of padding frames are unlabelled."""
         return self.take(masks, fill=UNLABELLED)
 
 
 def select_frames(is_wanted: Tensor, most: int | None = None) -> FrameSelection:
     """Select the wanted frames, bool [B,T], of which there are at most ``most``, or B·T.
 
-    A CPU saves time by computing these alone. On a GPU, a shape that depends on the labels would make the host wait
-    and prevent a CUDA graph, so the selection is filled up to its greatest size.
+    On a CPU, exactly these frames are selected, which saves time. On a GPU, a shape that depends on the labels would
+    force a host synchronisation and prevent a CUDA graph, so the selection is padded to its maximum size.
     """
     if is_wanted.is_cpu:
         return FrameSelection(is_wanted.flatten().nonzero()[:, 0], None, is_wanted.shape[1])

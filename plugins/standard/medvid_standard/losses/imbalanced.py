@@ -1,6 +1,7 @@
 """Losses for small structures: focal, Tversky, their sum, recall, cross-entropy with more weight on outlines.
 
-Only real, labelled frames and labelled pixels count. A single class is treated as two: background and itself.
+Only labelled pixels of labelled, real (not padding) frames count. A single class is treated as two: background and
+foreground. Each loss returns sums, and `counts` the number of items by which the training loop divides them.
 """
 
 from collections.abc import Mapping
@@ -22,12 +23,12 @@ from medvid_standard.losses.segmentation import Weighted, at_least_float32, buil
 
 _FOCAL_EPS = 1e-6
 """Added to probabilities inside a logarithm, as in the published code."""
-_BACKGROUND = 0.05
-"""The background's share of the weights if none are given: for three classes, the published 0.05, 0.475, 0.475."""
+_DEFAULT_BACKGROUND_WEIGHT = 0.05
+"""The background's fraction of the weights if none are given: for three classes, the published 0.05, 0.475, 0.475."""
 
 
 @dataclass(frozen=True)
-class Labelled:
+class LabelledFrames:
     """The M annotated, real frames of a batch.
 
     Attributes:
@@ -48,8 +49,8 @@ class Labelled:
     @cached_property
     def target(self) -> Tensor:
         """One-hot class of each pixel, float [M,K,H,W]; all zero if unlabelled."""
-        numbers = torch.arange(self.logits.shape[1], device=self.mask.device).view(-1, 1, 1)
-        return (self.mask.unsqueeze(1) == numbers).to(self.logits)
+        class_indices = torch.arange(self.logits.shape[1], device=self.mask.device).view(-1, 1, 1)
+        return (self.mask.unsqueeze(1) == class_indices).to(self.logits)
 
     @cached_property
     def probabilities(self) -> Tensor:
@@ -57,35 +58,35 @@ class Labelled:
         return self.logits.softmax(1)
 
     @cached_property
-    def against_rest(self) -> Tensor:
+    def one_vs_rest_logits(self) -> Tensor:
         """z_k - log(sum of exp z_j over j != k), whose sigmoid is the softmax probability, [M,K,H,W]."""
-        z = self.logits
-        rest = [torch.cat([z[:, :k], z[:, k + 1 :]], 1).logsumexp(1) for k in range(z.shape[1])]
-        return z - torch.stack(rest, 1)
+        logits = self.logits
+        rest = [torch.cat([logits[:, :k], logits[:, k + 1 :]], 1).logsumexp(1) for k in range(logits.shape[1])]
+        return logits - torch.stack(rest, 1)
 
 
-def labelled(outputs: Mapping[str, Tensor], batch: Batch, name: str) -> Labelled:
+def gather_labelled_frames(outputs: Mapping[str, Tensor], batch: Batch, name: str) -> LabelledFrames:
     """Return the annotated frames; logits [B,T,K,H,W], mask [B,T,H,W]."""
     frames = _select_labelled_frames(batch)
     logits = at_least_float32(frames.take(outputs[name]))
     if logits.shape[1] == 1:
         logits = torch.cat([torch.zeros_like(logits), logits], 1)
-    return Labelled(logits, frames.take_masks(batch["mask"]), frames.clips)
+    return LabelledFrames(logits, frames.take_masks(batch["mask"]), frames.clips)
 
 
 def _select_labelled_frames(batch: Batch) -> FrameSelection:
     return select_frames(batch["frame_real"] & batch["mask_labelled"])
 
 
-def labelled_in_frames(batch: Batch) -> Tensor:
+def count_labelled_pixels(batch: Batch) -> Tensor:
     """Return how many pixels of each annotated, real frame are labelled, long [M]."""
     pixels: Tensor = (_select_labelled_frames(batch).take_masks(batch["mask"]) != UNLABELLED).flatten(1).sum(1)
     return pixels
 
 
-def sums_of_clips(frames: Labelled, counts: Tensor, clips: int) -> Tensor:
+def sum_per_clip(frames: LabelledFrames, counts: Tensor, num_clips: int) -> Tensor:
     """Sum counts of frames [M,K] over each clip of a batch; return the sums of its clip for every frame, [M,K]."""
-    return counts.new_zeros(clips, counts.shape[1]).index_add(0, frames.clip, counts)[frames.clip]
+    return counts.new_zeros(num_clips, counts.shape[1]).index_add(0, frames.clip, counts)[frames.clip]
 
 
 class Focal:
@@ -101,34 +102,37 @@ class Focal:
     """
 
     def __init__(self, config: FocalConfig, output: OutputSpec) -> None:
-        classes = max(2, len(output.classes))
-        if config.alpha and len(config.alpha) != classes:
+        num_classes = max(2, len(output.classes))
+        if config.alpha and len(config.alpha) != num_classes:
             raise ConfigError(
-                f"loss.alpha has {len(config.alpha)} values for {classes} classes, the background included."
+                f"loss.alpha has {len(config.alpha)} values for {num_classes} classes, the background included."
             )
-        shared = (1 - _BACKGROUND) / (classes - 1)
-        self.alpha = config.alpha or (_BACKGROUND, *[shared] * (classes - 1))
+        foreground_weight = (1 - _DEFAULT_BACKGROUND_WEIGHT) / (num_classes - 1)
+        self.alpha = config.alpha or (_DEFAULT_BACKGROUND_WEIGHT, *[foreground_weight] * (num_classes - 1))
         self.by_frequency = config.balance == "frequency"
-        self.gamma, self.name = config.gamma, output.name
+        self.gamma = config.gamma
+        self.name = output.name
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of labelled pixels."""
-        return {"focal": labelled_in_frames(batch).sum()}
+        return {"focal": count_labelled_pixels(batch).sum()}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed focal loss of the pixels."""
-        frames = labelled(outputs, batch, self.name)
-        p, t = frames.probabilities, frames.target
+        frames = gather_labelled_frames(outputs, batch, self.name)
+        p = frames.probabilities
+        t = frames.target
         entropy = -(t * (p + _FOCAL_EPS).log() + (1 - t) * (1 - p + _FOCAL_EPS).log())
-        hard = t * (1 - p) ** self.gamma + (1 - t) * p**self.gamma
-        each = (hard * entropy * frames.valid).sum((2, 3))
-        return {"focal": (each * self._weights(frames, len(batch["mask"]))).sum()}
+        focal_factor = t * (1 - p) ** self.gamma + (1 - t) * p**self.gamma
+        class_losses = (focal_factor * entropy * frames.valid).sum((2, 3))
+        return {"focal": (class_losses * self._compute_class_weights(frames, len(batch["mask"]))).sum()}
 
-    def _weights(self, frames: Labelled, clips: int) -> Tensor:
-        """α of every frame and class, [M,K] or [K]."""
+    def _compute_class_weights(self, frames: LabelledFrames, num_clips: int) -> Tensor:
+        """Return α of every frame and class, [M,K] or [K]."""
         if not self.by_frequency:
             return send_constant(self.alpha, frames.logits)
-        inverse = 1 / (sums_of_clips(frames, frames.target.sum((2, 3)), clips) + 1e-6)
+        pixel_counts = sum_per_clip(frames, frames.target.sum((2, 3)), num_clips)
+        inverse = 1 / (pixel_counts + 1e-6)
         return inverse / inverse.sum(1, keepdim=True)
 
 
@@ -141,21 +145,26 @@ class Tversky:
     """
 
     def __init__(self, config: TverskyConfig, output: OutputSpec) -> None:
-        self.false_positive, self.false_negative = config.false_positive, config.false_negative
-        self.smooth, self.name = config.smooth, output.name
+        self.false_positive = config.false_positive
+        self.false_negative = config.false_negative
+        self.smooth = config.smooth
+        self.name = output.name
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of frames with a labelled pixel."""
-        return {"tversky": (labelled_in_frames(batch) > 0).sum()}
+        return {"tversky": (count_labelled_pixels(batch) > 0).sum()}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the sum over frames."""
-        frames = labelled(outputs, batch, self.name)
-        p, t = frames.probabilities * frames.valid, frames.target
-        tp = (p * t).sum((2, 3))
-        fp, fn = p.sum((2, 3)) - tp, t.sum((2, 3)) - tp
-        index = (tp + self.smooth) / (tp + self.false_positive * fp + self.false_negative * fn + self.smooth)
-        return {"tversky": ((1 - index).mean(1) * frames.valid.flatten(1).amax(1)).sum()}
+        frames = gather_labelled_frames(outputs, batch, self.name)
+        probabilities = frames.probabilities * frames.valid
+        target = frames.target
+        tp = (probabilities * target).sum((2, 3))
+        fp = probabilities.sum((2, 3)) - tp
+        fn = target.sum((2, 3)) - tp
+        tversky_index = (tp + self.smooth) / (tp + self.false_positive * fp + self.false_negative * fn + self.smooth)
+        has_labels = frames.valid.flatten(1).amax(1)
+        return {"tversky": ((1 - tversky_index).mean(1) * has_labels).sum()}
 
 
 class Recall:
@@ -174,17 +183,18 @@ class Recall:
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of labelled pixels."""
-        return {"recall": labelled_in_frames(batch).sum()}
+        return {"recall": count_labelled_pixels(batch).sum()}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed recall loss of the pixels."""
-        frames, clips = labelled(outputs, batch, self.name), len(batch["mask"])
-        missed = (frames.logits.argmax(1) != frames.mask).unsqueeze(1)
-        fn = sums_of_clips(frames, (frames.target * missed).sum((2, 3)), clips)
-        pixels = sums_of_clips(frames, frames.target.sum((2, 3)), clips)
+        frames = gather_labelled_frames(outputs, batch, self.name)
+        num_clips = len(batch["mask"])
+        is_missed = (frames.logits.argmax(1) != frames.mask).unsqueeze(1)
+        false_negatives = sum_per_clip(frames, (frames.target * is_missed).sum((2, 3)), num_clips)
+        pixel_counts = sum_per_clip(frames, frames.target.sum((2, 3)), num_clips)
         entropy = F.cross_entropy(frames.logits, frames.mask, ignore_index=UNLABELLED, reduction="none")
-        of_classes = (frames.target * entropy.unsqueeze(1)).sum((2, 3))
-        return {"recall": (fn / pixels.clamp(min=1) * of_classes).sum()}
+        class_entropy = (frames.target * entropy.unsqueeze(1)).sum((2, 3))
+        return {"recall": (false_negatives / pixel_counts.clamp(min=1) * class_entropy).sum()}
 
 
 class BoundaryCE:
@@ -195,27 +205,29 @@ class BoundaryCE:
     """
 
     def __init__(self, config: BoundaryCEConfig, output: OutputSpec) -> None:
-        self.weight, self.name = config.boundary_weight, output.name
+        self.weight = config.boundary_weight
+        self.name = output.name
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return the number of labelled pixels, for both parts."""
-        pixels = labelled_in_frames(batch).sum()
+        """Return the number of labelled pixels, for both terms."""
+        pixels = count_labelled_pixels(batch).sum()
         return {"cross_entropy": pixels, "boundary": pixels}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the sums over pixels."""
-        frames = labelled(outputs, batch, self.name)
+        frames = gather_labelled_frames(outputs, batch, self.name)
         entropy = F.cross_entropy(frames.logits, frames.mask, ignore_index=UNLABELLED, reduction="sum")
-        each = F.binary_cross_entropy_with_logits(frames.against_rest, frames.target, reduction="none")
-        boundary = (each * _outlines(frames)).sum() / frames.logits.shape[1]
+        binary_entropy = F.binary_cross_entropy_with_logits(frames.one_vs_rest_logits, frames.target, reduction="none")
+        boundary = (binary_entropy * _find_boundaries(frames)).sum() / frames.logits.shape[1]
         return {"cross_entropy": entropy, "boundary": self.weight * boundary}
 
 
-def _outlines(frames: Labelled) -> Tensor:
-    """Where a labelled pixel and its labelled right or lower neighbour differ, by class, float [M,K,H,W]."""
-    t, valid = frames.target, frames.valid
-    right = (t[..., :-1] - t[..., 1:]).abs() * valid[..., :-1] * valid[..., 1:]
-    below = (t[..., :-1, :] - t[..., 1:, :]).abs() * valid[..., :-1, :] * valid[..., 1:, :]
+def _find_boundaries(frames: LabelledFrames) -> Tensor:
+    """Return where a labelled pixel and its labelled right or lower neighbour differ, by class, float [M,K,H,W]."""
+    target = frames.target
+    valid = frames.valid
+    right = (target[..., :-1] - target[..., 1:]).abs() * valid[..., :-1] * valid[..., 1:]
+    below = (target[..., :-1, :] - target[..., 1:, :]).abs() * valid[..., :-1, :] * valid[..., 1:, :]
     return torch.maximum(F.pad(right, (0, 1)), F.pad(below, (0, 0, 0, 1)))
 
 

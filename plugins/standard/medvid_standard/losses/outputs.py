@@ -17,10 +17,10 @@ from medvid_standard.losses.tasks import ByTask
 
 
 class PerOutput:
-    """The sum of a loss for each output. The name of every part begins with that of its output.
+    """The sum of one loss per output. The name of every loss term begins with that of its output.
 
     Args:
-        losses: each loss, after the prefix that its parts need for that.
+        losses: pairs of a prefix for the names of the terms, and a loss. The prefix is empty if the loss adds it.
     """
 
     def __init__(self, losses: Sequence[tuple[str, Loss]]) -> None:
@@ -28,16 +28,16 @@ class PerOutput:
 
     def check_training(self, model: nn.Module, cases: Sequence[Case]) -> list[str]:
         """Let each loss check the network and the cases, and return the notes."""
-        checking = (loss for _, loss in self.losses if isinstance(loss, ChecksTraining))
-        return [note for loss in checking for note in loss.check_training(model, cases)]
+        checking_losses = (loss for _, loss in self.losses if isinstance(loss, ChecksTraining))
+        return [note for loss in checking_losses for note in loss.check_training(model, cases)]
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return the counts of every part."""
-        return {prefix + part: count for prefix, loss in self.losses for part, count in loss.counts(batch).items()}
+        """Return the counts of every loss term."""
+        return {prefix + term: count for prefix, loss in self.losses for term, count in loss.counts(batch).items()}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
-        """Return the sums of every part."""
-        return {prefix + part: total for prefix, loss in self.losses for part, total in loss(outputs, batch).items()}
+        """Return the sums of every loss term."""
+        return {prefix + term: total for prefix, loss in self.losses for term, total in loss(outputs, batch).items()}
 
 
 def _build_per_output(build: Callable[[OutputSpec], Loss], outputs: Sequence[OutputSpec]) -> Loss:

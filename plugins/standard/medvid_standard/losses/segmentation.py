@@ -1,4 +1,7 @@
-"""Cross-entropy and soft Dice for segmentation, counting real, labelled frames and labelled pixels only."""
+"""Cross-entropy and soft Dice for segmentation, over the labelled pixels of labelled, real (not padding) frames.
+
+Each loss returns sums, and its ``counts`` gives the number of items by which the training loop divides them.
+"""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -24,18 +27,18 @@ def labelled_pixels(batch: Batch) -> Tensor:
 
 def at_least_float32(logits: Tensor) -> Tensor:
     """Return logits in at least float32, and contiguous: channels-last is slow with few classes."""
-    wide: Tensor = logits.to(torch.promote_types(logits.dtype, torch.float32)).contiguous()
-    return wide
+    promoted: Tensor = logits.to(torch.promote_types(logits.dtype, torch.float32)).contiguous()
+    return promoted
 
 
-def one_hot(mask: Tensor, classes: int) -> Tensor:
+def one_hot(mask: Tensor, num_classes: int) -> Tensor:
     """Return float [B,T,K,H,W] from class indices [B,T,H,W]; unlabelled pixels are zero in every class.
 
     With one class, the mask's class 1 is the foreground channel.
     """
-    if classes == 1:
+    if num_classes == 1:
         return (mask == 1).float().unsqueeze(2)
-    indices = torch.arange(classes, device=mask.device).view(1, 1, classes, 1, 1)
+    indices = torch.arange(num_classes, device=mask.device).view(1, 1, num_classes, 1, 1)
     return (mask.unsqueeze(2) == indices).float()
 
 
@@ -55,7 +58,9 @@ class CrossEntropy:
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed cross-entropy."""
-        logits, valid, mask = at_least_float32(outputs[self.name]), labelled_pixels(batch), batch["mask"]
+        logits = at_least_float32(outputs[self.name])
+        valid = labelled_pixels(batch)
+        mask = batch["mask"]
         weight = send_constant(self.weights, logits) if self.weights else None
         if logits.shape[2] == 1:
             per_pixel = F.binary_cross_entropy_with_logits(
@@ -78,7 +83,7 @@ class Dice:
 
     def __init__(self, config: DiceConfig, output: OutputSpec) -> None:
         self.name = output.name
-        self.classes = len(output.classes)
+        self.num_classes = len(output.classes)
         self.smooth = config.smooth
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
@@ -90,11 +95,11 @@ class Dice:
         valid = labelled_pixels(batch).unsqueeze(2).float()
         logits = at_least_float32(outputs[self.name])
         predicted = (logits.sigmoid() if logits.shape[2] == 1 else logits.softmax(2)) * valid
-        target = one_hot(batch["mask"], self.classes) * valid
-        first = 0 if self.classes == 1 else 1  # class 0 is the background
+        target = one_hot(batch["mask"], self.num_classes) * valid
+        first_foreground = 0 if self.num_classes == 1 else 1  # class 0 is the background
         dims = (1, 3, 4)
-        overlap = (predicted * target).sum(dims)[:, first:]
-        total = (predicted.sum(dims) + target.sum(dims))[:, first:]
+        overlap = (predicted * target).sum(dims)[:, first_foreground:]
+        total = (predicted.sum(dims) + target.sum(dims))[:, first_foreground:]
         per_clip = 1 - ((2 * overlap + self.smooth) / (total + self.smooth)).mean(1)
         return {"dice": (per_clip * valid.flatten(1).any(1)).sum()}
 
@@ -106,11 +111,11 @@ class Weighted:
         self.terms = terms
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return the counts of every part."""
+        """Return the counts of every loss term."""
         return {name: count for _, loss in self.terms for name, count in loss.counts(batch).items()}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
-        """Return the weighted sums of every part."""
+        """Return the weighted sums of every loss term."""
         return {name: weight * total for weight, loss in self.terms for name, total in loss(outputs, batch).items()}
 
 

@@ -1,6 +1,6 @@
 """The usual loss of every task but segmentation, and their sum over the outputs of a model.
 
-Only known targets count: a missing one is left out, never treated as zero.
+Only known targets count: a missing one is skipped, never treated as zero.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,7 +18,7 @@ from medvid_standard.losses.classes import (
     Criterion,
     check_anomaly_labels,
     check_class_weights,
-    list_stages,
+    list_stage_outputs,
     sum_class_losses,
     sum_video_losses,
 )
@@ -31,16 +31,17 @@ TRUNCATION = 4.0
 """Jumps of a log-probability from frame to frame are penalised up to this size (Farha & Gall, CVPR 2019)."""
 
 
-def standardised(values: Tensor, output: OutputSpec) -> Tensor:
+def standardise(values: Tensor, output: OutputSpec) -> Tensor:
     """Return regression values [B,D] standardised by the mean and standard deviation of the training cases."""
     if not output.scale:
         return values
-    center, scale = (send_constant(numbers, values) for numbers in (output.center, output.scale))
+    center = send_constant(output.center, values)
+    scale = send_constant(output.scale, values)
     return (values - center) / scale
 
 
 class ByTask:
-    """The loss of its task for every output; parts are named ``<output>``, or ``<output>/<term>`` if there are several.
+    """The usual loss for the task of each output. Terms are named ``<output>``, and further ones ``<output>/<term>``.
 
     | task | loss |
     | --- | --- |
@@ -54,9 +55,10 @@ class ByTask:
     | anomaly | binary cross-entropy of frames where they are labelled; else of the video's score (`top_k_mean`), with |
     | | smoothness and, in abnormal videos, sparsity (Sultani et al., CVPR 2018) |
 
-    A network whose stages correct one another returns the earlier results as ``<output>/stage<k>``: their losses are
-    added (Farha & Gall, CVPR 2019, section 3.3). One that forecasts a number from a patient's visits may return what it
-    sees at each visit, as ``<output>/visits`` [B,8] in the order of ``history``: its error is added, measured likewise.
+    A multi-stage network returns the predictions of its earlier stages as ``<output>/stage<k>``, and their losses are
+    added (Farha & Gall, CVPR 2019, section 3.3). A network that forecasts a number from a patient's visits may return
+    its estimate for each visit, as ``<output>/visits`` [B,8] in the order of ``history``. The regression error of these
+    estimates is added too.
     """
 
     def __init__(self, config: ByTaskConfig, outputs: tuple[OutputSpec, ...]) -> None:
@@ -70,60 +72,64 @@ class ByTask:
         return [note for output in self.outputs for note in check_anomaly_labels(output, model, cases)]
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return the number of clips, or of frames, over which each part is averaged."""
-        found: dict[str, Tensor] = {}
+        """Return the number of clips, or of frames, over which each term is averaged."""
+        counts: dict[str, Tensor] = {}
         for output in self.outputs:
             if output.task == "frame_classification":
-                found[output.name] = frame_target(batch, output.name)[1].sum()
-                found[f"{output.name}/smoothing"] = _neighbours(batch["frame_real"]).sum()
+                counts[output.name] = frame_target(batch, output.name)[1].sum()
+                counts[f"{output.name}/smoothing"] = _find_real_pairs(batch["frame_real"]).sum()
             elif output.task in ("points", "instants"):
-                found[output.name] = frame_target(batch, output.name)[1].sum()
+                counts[output.name] = frame_target(batch, output.name)[1].sum()
             elif output.task == "anomaly":
                 _, labelled = frame_target(batch, output.name)
-                found[output.name] = labelled.sum()
-                found |= {f"{output.name}/{term}": weak_target(batch, output.name)[1].sum() for term in _WEAK_TERMS}
+                counts[output.name] = labelled.sum()
+                counts |= {f"{output.name}/{term}": weak_target(batch, output.name)[1].sum() for term in _WEAK_TERMS}
             else:
-                found[output.name] = clip_target(batch, output.name)[1].sum()
+                counts[output.name] = clip_target(batch, output.name)[1].sum()
                 if output.name in batch.get("history", {}):
-                    found[f"{output.name}/visits"] = batch["history"][output.name][..., 0].isfinite().sum()
-        return found
+                    counts[f"{output.name}/visits"] = batch["history"][output.name][..., 0].isfinite().sum()
+        return counts
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
-        """Return the summed loss of every part."""
-        found: dict[str, Tensor] = {}
+        """Return the summed loss of every term."""
+        totals: dict[str, Tensor] = {}
         for output in self.outputs:
-            for predicted in list_stages(outputs, output):
-                for part, loss in self._parts(output, predicted, batch).items():
-                    found[part] = found[part] + loss if part in found else loss
-            if (visits := outputs.get(f"{output.name}/visits")) is not None:
-                found[f"{output.name}/visits"] = self._visits(output, at_least_float32(visits), batch)
-        return found
+            for predicted in list_stage_outputs(outputs, output):
+                for term, loss in self._compute_terms(output, predicted, batch).items():
+                    totals[term] = totals[term] + loss if term in totals else loss
+            visits = outputs.get(f"{output.name}/visits")
+            if visits is not None:
+                totals[f"{output.name}/visits"] = self._sum_visit_errors(output, at_least_float32(visits), batch)
+        return totals
 
-    def _visits(self, output: OutputSpec, seen: Tensor, batch: Batch) -> Tensor:
-        """Return the summed error of what was seen at each visit [B,8]; one that a clip lacks counts as its others."""
+    def _sum_visit_errors(self, output: OutputSpec, estimates: Tensor, batch: Batch) -> Tensor:
+        """Return the summed error of the estimates [B,8]; a visit without an estimate gets its clip's mean error."""
         measured = batch["history"][output.name][..., 0]
-        both = measured.isfinite() & seen.isfinite()
-        wanted = standardised(measured[..., None], output)[..., 0]
-        each = self._errors(torch.where(both, seen, 0), torch.where(both, wanted, 0))
-        return (mean_of_known(each, both) * measured.isfinite().sum(1)).sum()
+        is_valid = measured.isfinite() & estimates.isfinite()
+        target = standardise(measured[..., None], output)[..., 0]
+        errors = self._compute_regression_errors(torch.where(is_valid, estimates, 0), torch.where(is_valid, target, 0))
+        return (mean_of_known(errors, is_valid) * measured.isfinite().sum(1)).sum()
 
-    def _parts(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
+    def _compute_terms(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
+        """Return the summed loss terms of one output, for the prediction of one stage."""
         if output.task == "points":
-            places, there = frame_target(batch, output.name)
-            mapped = predicted.ndim > places.ndim
-            each = map_errors(predicted, places)[..., None] if mapped else (predicted - places).abs()
-            return {output.name: torch.where(there, each, 0).sum()}
+            positions, is_annotated = frame_target(batch, output.name)
+            is_heatmap = predicted.ndim > positions.ndim
+            errors = map_errors(predicted, positions)[..., None] if is_heatmap else (predicted - positions).abs()
+            return {output.name: torch.where(is_annotated, errors, 0).sum()}
         if output.task == "regression":
-            target, known = clip_target(batch, output.name)
-            wanted, there = split_known(target, predicted)
-            errors = self._errors(standardised(predicted, output), standardised(wanted, output))
-            return {output.name: torch.where(known, mean_of_known(errors, there), 0).sum()}
-        parts = {output.name: sum_class_losses(self._choose_criterion(output), output, predicted, batch)}
+            target, clip_has_target = clip_target(batch, output.name)
+            values, is_known = split_known(target, predicted)
+            errors = self._compute_regression_errors(standardise(predicted, output), standardise(values, output))
+            return {output.name: torch.where(clip_has_target, mean_of_known(errors, is_known), 0).sum()}
+        terms = {output.name: sum_class_losses(self._choose_criterion(output), output, predicted, batch)}
         if output.task == "frame_classification":
-            parts[f"{output.name}/smoothing"] = self.config.smoothing * _sum_jumps(predicted, batch["frame_real"])
+            terms[f"{output.name}/smoothing"] = self.config.smoothing * _sum_truncated_smoothing(
+                predicted, batch["frame_real"]
+            )
         if output.task == "anomaly":
-            parts |= self._sum_weak_terms(output, predicted, batch)
-        return parts
+            terms |= self._sum_weak_terms(output, predicted, batch)
+        return terms
 
     def _choose_criterion(self, output: OutputSpec) -> Criterion:
         return Criterion(
@@ -131,19 +137,19 @@ class ByTask:
             label_smoothing=self.config.label_smoothing if output.task == "classification" else 0.0,
         )
 
-    def _errors(self, predicted: Tensor, wanted: Tensor) -> Tensor:
+    def _compute_regression_errors(self, predicted: Tensor, target: Tensor) -> Tensor:
         """Return the error of each number, both given in standard deviations."""
         if self.config.regression == "huber":
-            return F.huber_loss(predicted, wanted, reduction="none", delta=self.config.huber_delta)
-        return F.mse_loss(predicted, wanted, reduction="none")
+            return F.huber_loss(predicted, target, reduction="none", delta=self.config.huber_delta)
+        return F.mse_loss(predicted, target, reduction="none")
 
     def _sum_weak_terms(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
-        """Return the terms of the videos whose anomaly is labelled only as a whole."""
+        """Return the multiple-instance learning terms of the videos that have only a video-level anomaly label."""
         label, is_weak = weak_target(batch, output.name)
         real: Tensor = batch["frame_real"]
         video = sum_video_losses(Criterion(), output, predicted, batch)
         scores = predicted.sigmoid() * real
-        smoothness = ((scores[:, 1:] - scores[:, :-1]).square() * _neighbours(real)).sum(1)
+        smoothness = ((scores[:, 1:] - scores[:, :-1]).square() * _find_real_pairs(real)).sum(1)
         sparsity = scores.sum(1) * label
         return {
             f"{output.name}/video": video,
@@ -155,30 +161,30 @@ class ByTask:
 _WEAK_TERMS = ("video", "smoothness", "sparsity")
 
 
-def _sum_jumps(logits: Tensor, real: Tensor) -> Tensor:
+def _sum_truncated_smoothing(logits: Tensor, real: Tensor) -> Tensor:
     """Return the sum of the truncated, squared changes of the log-probabilities from frame to frame."""
-    logs = logits.log_softmax(2)
+    log_probabilities = logits.log_softmax(2)
     # the earlier of two frames is held fixed, as in the original paper
-    jumps = (logs[:, 1:] - logs[:, :-1].detach()).abs().clamp(max=TRUNCATION).square().mean(2)
-    return (jumps * _neighbours(real)).sum()
+    jumps = (log_probabilities[:, 1:] - log_probabilities[:, :-1].detach()).abs().clamp(max=TRUNCATION).square().mean(2)
+    return (jumps * _find_real_pairs(real)).sum()
 
 
-def _neighbours(real: Tensor) -> Tensor:
+def _find_real_pairs(real: Tensor) -> Tensor:
     """Return where a frame and the one before it are both real, bool [B,T-1]."""
     return real[:, 1:] & real[:, :-1]
 
 
 class NormalOnly:
-    """Mean anomaly score over frames of normal videos: for models that learn to minimise their score, an error.
+    """Mean anomaly score over the frames of normal videos, for models whose score is a prediction error to minimise.
 
-    A video is left out if it, or any frame of the clip, is known to be abnormal.
+    A video is excluded if it, or any frame of the clip, is known to be abnormal.
     """
 
     def __init__(self, output: OutputSpec) -> None:
         self.name = output.name
 
     def check_training(self, model: nn.Module, cases: Sequence[Case]) -> list[str]:
-        """Refuse a score that is not an error, which would fall for ever; and training cases without a normal one.
+        """Check that the score is an error, since any other would decrease without bound, and that a case is normal.
 
         Raises:
             ConfigError: the network does not declare its score to be an error.
@@ -199,10 +205,11 @@ class NormalOnly:
 
     def _may_be_normal(self, case: Case) -> bool:
         """Whether a case is known to be normal, or to contain normal frames without being labelled abnormal."""
-        frames, label = case.frame_targets.get(self.name, ()), case.targets.get(self.name)
-        return label == 0 or (label is None and any(value == 0 for value in frames))
+        frame_labels = case.frame_targets.get(self.name, ())
+        label = case.targets.get(self.name)
+        return label == 0 or (label is None and any(value == 0 for value in frame_labels))
 
-    def _frames(self, batch: Batch) -> Tensor:
+    def _find_normal_frames(self, batch: Batch) -> Tensor:
         label, known = clip_target(batch, self.name)
         frames, frames_known = frame_target(batch, self.name)
         abnormal = (known & (label > 0)) | (frames_known & (frames > 0)).any(1)
@@ -211,11 +218,11 @@ class NormalOnly:
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of normal frames."""
-        return {self.name: self._frames(batch).sum()}
+        return {self.name: self._find_normal_frames(batch).sum()}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed score."""
-        return {self.name: (at_least_float32(outputs[self.name]) * self._frames(batch)).sum()}
+        return {self.name: (at_least_float32(outputs[self.name]) * self._find_normal_frames(batch)).sum()}
 
 
 def build_normal_only(config: object, outputs: tuple[OutputSpec, ...]) -> NormalOnly:

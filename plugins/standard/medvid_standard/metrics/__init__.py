@@ -1,5 +1,7 @@
 """Metrics of masks, classes, numbers, frames and points.
 
+A metric has a main value, such as ``dice``, and may have *parts*: further values, such as ``dice/lv`` for one class.
+
 Other tools compute some of them differently. Where medvid can give the tool's value, its name follows in brackets.
 
 - medpy pools the distances of both directions for ``hd95`` (``hd95-pooled``). Its ``hausdorff``, ``asd`` and ``assd``

@@ -1,6 +1,6 @@
-"""Metrics of the alarms that a prediction raises. They are undefined for a model without a threshold.
+"""Event-level metrics of the alarms that anomaly scores raise. They are undefined for a model without a threshold.
 
-A video without a frame rate adds nothing to those in hours or seconds.
+A video without a frame rate adds nothing to the metrics in hours or seconds.
 """
 
 from collections.abc import Sequence
@@ -16,62 +16,70 @@ from medvid.statistics.segments import segments
 from medvid_core.arrays import Floats
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
-from medvid_standard.metrics.anomaly import video_truth
-from medvid_standard.metrics.base import OutputMetric, Parts
+from medvid_standard.metrics.anomaly import find_video_label
+from medvid_standard.metrics.base import MetricValues, OutputMetric
 
 _RATIOS = ("events-found", "false-alarms", "false-alarm-time", "alarm-delay")
 
 
-def _count_alarms(case: ScoredCase, output: OutputSpec, rule: AlarmRule | None = None) -> Floats:
-    """Return what a case adds to the numerator and the denominator of each ratio [4,2]; by default, by its own rule."""
-    if (rule := rule or AlarmRule.find(case.alarms, output.name)) is None:
+def _count_ratio_terms(case: ScoredCase, output: OutputSpec, rule: AlarmRule | None = None) -> Floats:
+    """Return a case's numerator and denominator of each ratio in `_RATIOS`, [4,2].
+
+    Without ``rule``, the alarm rule that is stored with the case is used.
+    """
+    rule = rule or AlarmRule.find(case.alarms, output.name)
+    if rule is None:
         return np.zeros((4, 2))
     if np.isnan(case.predicted[output.name]).any():
         return np.full((4, 2), np.nan)
     is_normal, borders_s = find_normal_time(case, output.name)
-    is_on, _ = rule.apply(case.predicted[output.name], borders_s[:-1])
-    _, onsets, _ = segments(is_on.astype(np.int64), left_out=0)
+    is_alarm_on, _ = rule.apply(case.predicted[output.name], borders_s[:-1])
+    _, onsets, _ = segments(is_alarm_on.astype(np.int64), left_out=0)
     _, starts, ends = segments((case.label_anomalies(output.name) > 0).astype(np.int64), left_out=0)
-    is_found = [is_on[start:end].any() for start, end in zip(starts, ends, strict=True)]
+    is_detected = [is_alarm_on[start:end].any() for start, end in zip(starts, ends, strict=True)]
     delays_s = [
-        borders_s[start + is_on[start:end].argmax() if found else end] - borders_s[start]
-        for start, end, found in zip(starts, ends, is_found, strict=True)
+        borders_s[start + is_alarm_on[start:end].argmax() if was_detected else end] - borders_s[start]
+        for start, end, was_detected in zip(starts, ends, is_detected, strict=True)
     ]
-    is_one_event = not len(starts) and video_truth(case, output) > 0
-    normal_s = np.diff(borders_s) * is_normal
+    # An abnormal video without frame labels counts as a single event.
+    is_one_event = not len(starts) and find_video_label(case, output) > 0
+    normal_durations_s = np.diff(borders_s) * is_normal
     fractions: dict[str, tuple[float, float]] = {
-        "events-found": (float(is_on.any()), 1) if is_one_event else (int(np.sum(is_found)), len(starts)),
-        "false-alarms": (int(is_normal[onsets].sum()), normal_s.sum() / 3600),
-        "false-alarm-time": (normal_s[is_on].sum(), normal_s.sum()),
+        "events-found": (float(is_alarm_on.any()), 1) if is_one_event else (int(np.sum(is_detected)), len(starts)),
+        "false-alarms": (int(is_normal[onsets].sum()), normal_durations_s.sum() / 3600),
+        "false-alarm-time": (normal_durations_s[is_alarm_on].sum(), normal_durations_s.sum()),
         "alarm-delay": (sum(delays_s), len(delays_s)),
     }
-    if FrameClock(case, len(is_on)).seconds is None:
+    if FrameClock(case, len(is_alarm_on)).seconds is None:
         fractions |= {"false-alarms": (0, 0), "alarm-delay": (0, 0)}
     return np.array([fractions[ratio] for ratio in _RATIOS])
 
 
 def trace_alarms(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
-    """Return the points [N,4] at which a falling threshold finds more events. There are none without normal time.
+    """Return the operating points [N,4] at which a falling threshold detects more events; none without normal time.
 
-    Each has the threshold, the share of events found, the false alarms an hour, and their share of the normal time.
+    Each has the threshold, the fraction of events detected, the false alarms per hour, and the fraction of normal time
+    with an alarm.
     """
     scores = np.concatenate([case.predicted[output.name] for case in cases])
     points = list[Floats]()
     for threshold in np.quantile(scores, 1 - np.geomspace(1 / len(scores), 0.9, 60)):
         rule = AlarmRule(float(f"{threshold:.4g}"), np.nan, np.nan)  # as a user would type it
-        counts = np.sum([_count_alarms(case, output, rule) for case in cases], axis=0)[:3]
+        counts = np.sum([_count_ratio_terms(case, output, rule) for case in cases], axis=0)[:3]
         ratios = counts[:, 0] / np.where(counts[:, 1], counts[:, 1], np.nan)
-        if counts[2, 1] and ratios[0] > (points[-1][1] if points else 0):
+        has_normal_time = counts[2, 1] != 0
+        best_sensitivity = points[-1][1] if points else 0
+        if has_normal_time and ratios[0] > best_sensitivity:
             points.append(np.append(rule.threshold, ratios))
     return np.reshape(points, (-1, 4))
 
 
 class AlarmRatio(OutputMetric):
-    """One of the four ratios. Numerators and denominators are summed over all cases.
+    """One of four alarm metrics. Each is a ratio, whose numerator and denominator are summed over all cases.
 
-    - ``events-found``: share of abnormal events during which an alarm is on.
-    - ``false-alarms``: alarms that begin in an hour of normal video.
-    - ``false-alarm-time``: share of normal time in which an alarm is on.
+    - ``events-found``: fraction of abnormal events during which an alarm is on.
+    - ``false-alarms``: alarms that begin per hour of normal video.
+    - ``false-alarm-time``: fraction of normal time in which an alarm is on.
     - ``alarm-delay``: seconds from the start of an event to its alarm. A missed event counts with its whole length.
     """
 
@@ -79,18 +87,19 @@ class AlarmRatio(OutputMetric):
         super().__init__(outputs)
         self.ratio = ratio
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the value of all cases together."""
-        return {"": rate_alarms(cases, output)[self.ratio]}
+        return {"": compute_alarm_ratios(cases, output)[self.ratio]}
 
 
-build_events_found, build_false_alarms, build_false_alarm_time, build_alarm_delay = (
-    partial(AlarmRatio, ratio) for ratio in _RATIOS
-)
+build_events_found = partial(AlarmRatio, "events-found")
+build_false_alarms = partial(AlarmRatio, "false-alarms")
+build_false_alarm_time = partial(AlarmRatio, "false-alarm-time")
+build_alarm_delay = partial(AlarmRatio, "alarm-delay")
 
 
-def rate_alarms(cases: Sequence[ScoredCase], output: OutputSpec) -> dict[str, float]:
+def compute_alarm_ratios(cases: Sequence[ScoredCase], output: OutputSpec) -> dict[str, float]:
     """Return each `AlarmRatio` of some cases, by its name."""
-    counts = stacked(cases, ("alarms", output.name), partial(_count_alarms, output=output))
+    counts = stacked(cases, ("alarms", output.name), partial(_count_ratio_terms, output=output))
     sums = zip(_RATIOS, counts.reshape(-1, 4, 2).sum(0).tolist(), strict=True)
-    return {name: part / whole if whole else np.nan for name, (part, whole) in sums}
+    return {name: numerator / denominator if denominator else np.nan for name, (numerator, denominator) in sums}

@@ -1,14 +1,19 @@
 """Metrics of anomaly scores, of frames and of whole videos.
 
-Conventions. A higher score means more abnormal. A frame counts if it is known to be normal or abnormal: annotated, or
-in a video that is normal as a whole. A video is abnormal if it is labelled so; without a label, if a frame is abnormal,
-and normal if all its frames are. The score of a video is the mean of its highest sixteenth of frame scores, as in
-training (`medvid_standard.losses.tasks.top_k_mean`); part ``max``: its highest. AUROC looks good if anomalies are rare:
-read it together with average precision and ``prevalence``, which random scores would reach. Metrics that need both
-normal and abnormal are NaN if either is missing. A metric with values per case is their mean.
+Conventions:
 
-`Sensitivity` and `DetectionDelay` are read off at 95 % specificity, and not at the model's threshold. That point is
-fixed on left-out patients (`choose_alarms`) or else, somewhat too optimistically, on the cases that are scored.
+- A higher score means more abnormal.
+- A frame is scored if its label is known: it is annotated, or it lies in a video that is labelled normal.
+- A video is abnormal if it is labelled so. Without a label, it is abnormal if any frame is, and normal if all are.
+- The score of a video is the mean of its highest sixteenth of frame scores, as in training
+  (`medvid_standard.losses.classes.top_k_mean`). The part ``max`` uses its highest frame score instead.
+- AUROC looks good if anomalies are rare. Read it together with average precision and ``prevalence``, the average
+  precision of random scores.
+- Metrics that need both normal and abnormal items are NaN if either is missing.
+- A metric with values per case is their mean.
+
+`Sensitivity` and `DetectionDelay` are measured at 95 % specificity, and not at the model's threshold. That operating
+point is fixed on held-out patients (`choose_alarms`) or else, somewhat too optimistically, on the scored cases.
 """
 
 import math
@@ -22,13 +27,13 @@ from medvid.statistics.curves import alarm_threshold, auroc, average_precision, 
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.metrics import ScoredCase, mean
 from medvid_core.specs import OutputSpec
-from medvid_standard.metrics.base import OutputMetric, Parts
+from medvid_standard.metrics.base import MetricValues, OutputMetric
 
-Scored = tuple[Floats, Bools]
-"""Scores [N] and which of them belong to something abnormal [N]."""
+ScoresAndLabels = tuple[Floats, Bools]
+"""Anomaly scores [N], and whether each frame or video is truly abnormal [N]."""
 
 
-def video_truth(case: ScoredCase, output: OutputSpec) -> float:
+def find_video_label(case: ScoredCase, output: OutputSpec) -> float:
     """Return 1 for an abnormal video, 0 for a normal one, NaN where unknown."""
     if output.name in case.true:
         return float(case.true[output.name])
@@ -38,17 +43,17 @@ def video_truth(case: ScoredCase, output: OutputSpec) -> float:
     return 0.0 if len(true) and not np.isnan(true).any() else math.nan
 
 
-def video_scores(scores: Floats) -> tuple[float, float]:
+def compute_video_scores(scores: Floats) -> tuple[float, float]:
     """Return the mean of the highest sixteenth (at least one) of the scores [T], and the highest score."""
-    count = -(-len(scores) // 16)
+    count = math.ceil(len(scores) / 16)
     highest = np.sort(scores)[-count:]
     return float(highest.mean()), float(highest[-1])
 
 
-def _frames(case: ScoredCase, output: OutputSpec) -> Scored:
-    """Return the frames of a case that count."""
+def _select_labelled_frames(case: ScoredCase, output: OutputSpec) -> ScoresAndLabels:
+    """Return the scores and labels of a case's labelled frames, cached on the case."""
 
-    def compute() -> Scored:
+    def compute() -> ScoresAndLabels:
         true = case.label_anomalies(output.name)
         known = ~np.isnan(true)
         return case.predicted[output.name][known], true[known] > 0
@@ -56,65 +61,74 @@ def _frames(case: ScoredCase, output: OutputSpec) -> Scored:
     return remembered(case, ("anomaly frames", output.name), compute)
 
 
-def pooled_frames(cases: Sequence[ScoredCase], output: OutputSpec) -> Scored:
-    """Return all frames of all cases that count."""
-    if isinstance(cases, Drawn):  # several metrics need this for the same draw
-        return remembered(cases, ("pooled frames", output.name), partial(_drawn_frames, cases, output))
-    parts = [_frames(case, output) for case in cases]
-    if not parts:
+def pool_labelled_frames(cases: Sequence[ScoredCase], output: OutputSpec) -> ScoresAndLabels:
+    """Return the scores and labels of the labelled frames of all cases."""
+    if isinstance(cases, Drawn):  # a bootstrap resample, which several metrics share
+        return remembered(cases, ("pooled frames", output.name), partial(_pool_resampled_frames, cases, output))
+    frames_by_case = [_select_labelled_frames(case, output) for case in cases]
+    if not frames_by_case:
         return np.zeros(0), np.zeros(0, dtype=bool)
-    return np.concatenate([scores for scores, _ in parts]), np.concatenate([truth for _, truth in parts])
+    return np.concatenate([scores for scores, _ in frames_by_case]), np.concatenate(
+        [truth for _, truth in frames_by_case]
+    )
 
 
-def _drawn_frames(cases: Drawn, output: OutputSpec) -> Scored:
-    """Return the frames of the drawn cases, selected from those of all cases, which are joined only once."""
-    scores, abnormal = cases.of_pool(("pooled frames", output.name), partial(pooled_frames, output=output))
-    counts = cases.of_pool(("frame counts", output.name), partial(_frame_counts, output=output))
-    starts = (counts.cumsum() - counts)[cases.places]
-    drawn = counts[cases.places]
-    places = np.arange(drawn.sum()) + np.repeat(starts - (drawn.cumsum() - drawn), drawn)
-    return scores[places], abnormal[places]
+def _pool_resampled_frames(cases: Drawn, output: OutputSpec) -> ScoresAndLabels:
+    """Return the frames of a bootstrap resample, by indexing those of all cases, which are concatenated only once."""
+    scores, abnormal = cases.of_pool(("pooled frames", output.name), partial(pool_labelled_frames, output=output))
+    counts = cases.of_pool(("frame counts", output.name), partial(_count_labelled_frames, output=output))
+    starts_in_pool = (counts.cumsum() - counts)[cases.places]
+    resampled_counts = counts[cases.places]
+    starts_in_resample = resampled_counts.cumsum() - resampled_counts
+    indices = np.arange(resampled_counts.sum()) + np.repeat(starts_in_pool - starts_in_resample, resampled_counts)
+    return scores[indices], abnormal[indices]
 
 
-def _frame_counts(cases: Sequence[ScoredCase], output: OutputSpec) -> Integers:
-    """Return how many frames of each case count, [N]."""
-    return stacked(cases, ("frame counts", output.name), lambda case: len(_frames(case, output)[0])).astype(np.int64)
+def _count_labelled_frames(cases: Sequence[ScoredCase], output: OutputSpec) -> Integers:
+    """Return the number of labelled frames of each case, [N]."""
+    return stacked(
+        cases, ("frame counts", output.name), lambda case: len(_select_labelled_frames(case, output)[0])
+    ).astype(np.int64)
 
 
-def videos(cases: Sequence[ScoredCase], output: OutputSpec) -> tuple[Floats, Floats, Bools]:
+def list_labelled_videos(cases: Sequence[ScoredCase], output: OutputSpec) -> tuple[Floats, Floats, Bools]:
     """Return top-sixteenth and highest scores, and ground truth, [N] each, of videos known to be normal or abnormal."""
-    scores, highest, true = _video_rows(cases, output).T
+    scores, highest, true = _stack_video_rows(cases, output).T
     known = ~np.isnan(true)
     return scores[known], highest[known], true[known] > 0
 
 
-def _video_rows(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
+def _stack_video_rows(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
     """Return both scores and the ground truth (NaN if unknown) of every video, [N,3]."""
 
     def describe(case: ScoredCase) -> tuple[float, float, float]:
-        return *video_scores(case.predicted[output.name]), video_truth(case, output)
+        return *compute_video_scores(case.predicted[output.name]), find_video_label(case, output)
 
     return stacked(cases, ("anomaly video", output.name), describe).reshape(-1, 3)
 
 
-class _OfFrames(OutputMetric):
-    """Summary of a curve over all frames; part ``per-video``: the mean over videos that contain both kinds."""
+class _FrameCurveMetric(OutputMetric):
+    """A summary of a ROC or precision-recall curve over all frames; ``per-video``: its mean over mixed videos."""
 
     curve: Callable[[Floats, Bools], float]
 
     def _average(self, cases: Sequence[ScoredCase], output: OutputSpec) -> float:
-        return mean(stacked(cases, (self.name, output.name), lambda case: type(self).curve(*_frames(case, output))))
+        return mean(
+            stacked(
+                cases, (self.name, output.name), lambda case: type(self).curve(*_select_labelled_frames(case, output))
+            )
+        )
 
     def per_case(self, case: ScoredCase) -> dict[str, float]:
         """Return the value of the video's own frames."""
         return {self.column(output, "per-video"): self._average([case], output) for output in self.outputs}
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the pooled value and the mean over videos."""
-        return {"": type(self).curve(*pooled_frames(cases, output)), "per-video": self._average(cases, output)}
+        return {"": type(self).curve(*pool_labelled_frames(cases, output)), "per-video": self._average(cases, output)}
 
 
-class FrameAUROC(_OfFrames):
+class FrameAUROC(_FrameCurveMetric):
     """Area under the ROC curve of all frames of all videos; part ``per-video``: mean over videos with both kinds.
 
     The pooled value also depends on whether scores of different videos are comparable; the value per video only on
@@ -124,32 +138,32 @@ class FrameAUROC(_OfFrames):
     curve = staticmethod(auroc)
 
 
-class FrameAP(_OfFrames):
+class FrameAP(_FrameCurveMetric):
     """Average precision of all frames of all videos; parts ``per-video``, as in `FrameAUROC`, and ``prevalence``."""
 
     curve = staticmethod(average_precision)
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
-        """Return the pooled value, the mean over videos, and the share of abnormal frames."""
-        _, abnormal = pooled_frames(cases, output)
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
+        """Return the pooled value, the mean over videos, and the fraction of abnormal frames."""
+        _, abnormal = pool_labelled_frames(cases, output)
         return super().score(cases, output) | {"prevalence": mean(abnormal.astype(np.float64))}
 
 
 class VideoAUROC(OutputMetric):
     """Area under the ROC curve of the scores of videos; part ``max``: of their highest frame scores."""
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the AUROC of both scores."""
-        scores, highest, true = videos(cases, output)
+        scores, highest, true = list_labelled_videos(cases, output)
         return {"": auroc(scores, true), "max": auroc(highest, true)}
 
 
 class VideoAP(OutputMetric):
     """Average precision of the scores of videos; parts ``max``, of their highest frame scores, and ``prevalence``."""
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
-        """Return the average precision of both scores, and the share of abnormal videos."""
-        scores, highest, true = videos(cases, output)
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
+        """Return the average precision of both scores, and the fraction of abnormal videos."""
+        scores, highest, true = list_labelled_videos(cases, output)
         return {
             "": average_precision(scores, true),
             "max": average_precision(highest, true),
@@ -163,10 +177,10 @@ class AnomalyAUROC(OutputMetric):
     So it is defined with labelled frames as well as with only labelled videos, if there are normal and abnormal ones.
     """
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the area for frames, else for videos."""
-        value = auroc(*pooled_frames(cases, output))
-        return {"": auroc(*_pool(cases, output, "video")) if math.isnan(value) else value}
+        value = auroc(*pool_labelled_frames(cases, output))
+        return {"": auroc(*_pool_scores(cases, output, "video")) if math.isnan(value) else value}
 
 
 def choose_alarms(output: OutputSpec, cases: Sequence[ScoredCase]) -> dict[str, float]:
@@ -174,50 +188,51 @@ def choose_alarms(output: OutputSpec, cases: Sequence[ScoredCase]) -> dict[str, 
 
     95 % of the normal ones in these cases lie at or below them. Absent if none is normal or a score is NaN.
     """
-    limits = {kind: _choose_limit(cases, output, kind) for kind in ("frame", "video")}
-    return {kind: limit for kind, limit in limits.items() if not math.isnan(limit)}
+    thresholds = {kind: _choose_threshold(cases, output, kind) for kind in ("frame", "video")}
+    return {kind: threshold for kind, threshold in thresholds.items() if not math.isnan(threshold)}
 
 
-def _pool(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Scored:
-    """Return the scores and the truth of each ``frame`` or ``video`` that counts."""
+def _pool_scores(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> ScoresAndLabels:
+    """Return the scores and labels of each labelled ``frame`` or ``video``."""
     if kind == "frame":
-        return pooled_frames(cases, output)
-    scores, _, is_abnormal = videos(cases, output)
+        return pool_labelled_frames(cases, output)
+    scores, _, is_abnormal = list_labelled_videos(cases, output)
     return scores, is_abnormal
 
 
-def _choose_limit(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> float:
-    scores, is_abnormal = _pool(cases, output, kind)
+def _choose_threshold(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> float:
+    scores, is_abnormal = _pool_scores(cases, output, kind)
     return alarm_threshold(scores[~is_abnormal])
 
 
-def _find_limits(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Floats:
+def _find_thresholds(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Floats:
     """Return the score above which each case raises an alarm [N]: fixed beforehand, else chosen on these cases."""
-    fixed = _alarms(cases, output, kind)
-    return np.full(len(fixed), _choose_limit(cases, output, kind)) if np.isnan(fixed).any() else fixed
+    fixed = _stack_fixed_thresholds(cases, output, kind)
+    return np.full(len(fixed), _choose_threshold(cases, output, kind)) if np.isnan(fixed).any() else fixed
 
 
 class Sensitivity(OutputMetric):
-    """Share of abnormal frames that raise an alarm; part ``video``: the same for abnormal videos.
+    """Fraction of abnormal frames that raise an alarm; part ``video``: the same for abnormal videos.
 
     An alarm is a score above those of 95 % of normal frames (videos). Parts ``specificity`` and ``video-specificity``:
-    the share of scored normal ones that raise no alarm, 95 % if the threshold fits them.
+    the fraction of scored normal ones that raise no alarm, 95 % if the threshold fits them.
     """
 
     of_alarms = True
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the sensitivity of frames and of videos, and the specificity of both."""
-        scores, abnormal = pooled_frames(cases, output)
-        frames = np.repeat(_find_limits(cases, output, "frame"), _frame_counts(cases, output))
-        tops, true = _pool(cases, output, "video")
-        known = ~np.isnan(_video_rows(cases, output)[:, 2])
-        of_videos = _find_limits(cases, output, "video")[known]
+        scores, is_abnormal = pool_labelled_frames(cases, output)
+        thresholds = np.repeat(_find_thresholds(cases, output, "frame"), _count_labelled_frames(cases, output))
+        top_k_scores, is_abnormal_video = _pool_scores(cases, output, "video")
+        has_video_label = ~np.isnan(_stack_video_rows(cases, output)[:, 2])
+        video_thresholds = _find_thresholds(cases, output, "video")[has_video_label]
         return {
-            "": share_above(scores[abnormal], frames[abnormal]),
-            "video": share_above(tops[true], of_videos[true]),
-            "specificity": 1 - share_above(scores[~abnormal], frames[~abnormal]),
-            "video-specificity": 1 - share_above(tops[~true], of_videos[~true]),
+            "": share_above(scores[is_abnormal], thresholds[is_abnormal]),
+            "video": share_above(top_k_scores[is_abnormal_video], video_thresholds[is_abnormal_video]),
+            "specificity": 1 - share_above(scores[~is_abnormal], thresholds[~is_abnormal]),
+            "video-specificity": 1
+            - share_above(top_k_scores[~is_abnormal_video], video_thresholds[~is_abnormal_video]),
         }
 
 
@@ -225,52 +240,62 @@ class DetectionDelay(OutputMetric):
     """Frames from the onset of an anomaly to the first alarm at or after it, or else to the end of the video.
 
     The onset is a video's first frame annotated as abnormal. An alarm is a score above those of 95 % of normal frames
-    (`alarm_threshold`). Parts: ``seconds``, for videos with a known frame rate, and ``missed``, the share of videos
+    (`alarm_threshold`). Parts: ``seconds``, for videos with a known frame rate, and ``missed``, the fraction of videos
     with an onset but no alarm after it. Earlier alarms do not count.
     """
 
     of_alarms = True
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
-        """Return the mean delay in frames and in seconds, and the share of onsets missed."""
-        limits = _find_limits(cases, output, "frame")
-        onsets = stacked(cases, ("onset", output.name), partial(_onset, output=output))
-        known = (onsets >= 0) & ~np.isnan(limits)
-        if (_alarms(cases, output, "frame") == limits).all():  # fixed: the same in every resample
-            delays = stacked(cases, ("delay", output.name), lambda case: _delay(case, output, _alarm(case, output)))
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
+        """Return the mean delay in frames and in seconds, and the fraction of onsets missed."""
+        thresholds = _find_thresholds(cases, output, "frame")
+        onsets = stacked(cases, ("onset", output.name), partial(_find_onset, output=output))
+        is_scored = (onsets >= 0) & ~np.isnan(thresholds)
+        if (_stack_fixed_thresholds(cases, output, "frame") == thresholds).all():  # fixed: the same in every resample
+            delays = stacked(
+                cases,
+                ("delay", output.name),
+                lambda case: _measure_delay(case, output, _get_fixed_threshold(case, output)),
+            )
         else:
-            delays = np.full(len(limits), math.nan)
-            for place in np.flatnonzero(known).tolist():
-                delays[place] = _delay(cases[place], output, limits[place])
+            delays = np.full(len(thresholds), math.nan)
+            for index in np.flatnonzero(is_scored).tolist():
+                delays[index] = _measure_delay(cases[index], output, thresholds[index])
         is_missed = np.isnan(delays)
         lengths = stacked(cases, ("length", output.name), lambda case: len(case.predicted[output.name]))
         delays = np.where(is_missed, lengths - onsets, delays)
         seconds = delays / stacked(cases, "fps", lambda case: case.fps)
-        uneven = stacked(cases, "uneven", lambda case: case.times_s is not None) > 0
-        for place in np.flatnonzero(uneven & known).tolist():
-            times = np.asarray(cases[place].times_s)
-            onset = int(onsets[place])
-            seconds[place] = times[min(onset + int(delays[place]), len(times) - 1)] - times[onset]
-        return {"": mean(delays[known]), "seconds": mean(seconds[known]), "missed": mean(is_missed[known] * 1.0)}
+        has_timestamps = stacked(cases, "uneven", lambda case: case.times_s is not None) > 0
+        for index in np.flatnonzero(has_timestamps & is_scored).tolist():
+            times = np.asarray(cases[index].times_s)
+            onset = int(onsets[index])
+            seconds[index] = times[min(onset + int(delays[index]), len(times) - 1)] - times[onset]
+        return {
+            "": mean(delays[is_scored]),
+            "seconds": mean(seconds[is_scored]),
+            "missed": mean(is_missed[is_scored] * 1.0),
+        }
 
 
-def _alarms(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Floats:
+def _stack_fixed_thresholds(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Floats:
     """Return the thresholds that were fixed beforehand [N]; NaN if none was."""
-    return stacked(cases, ("alarm", kind, output.name), partial(_alarm, output=output, kind=kind)).astype(np.float64)
+    return stacked(cases, ("alarm", kind, output.name), partial(_get_fixed_threshold, output=output, kind=kind)).astype(
+        np.float64
+    )
 
 
-def _alarm(case: ScoredCase, output: OutputSpec, kind: str = "frame") -> float:
+def _get_fixed_threshold(case: ScoredCase, output: OutputSpec, kind: str = "frame") -> float:
     return case.alarms.get(output.name, {}).get(kind, math.nan)
 
 
-def _onset(case: ScoredCase, output: OutputSpec) -> int:
+def _find_onset(case: ScoredCase, output: OutputSpec) -> int:
     """Return the first abnormal frame; -1 if there is none."""
     abnormal = np.flatnonzero(case.label_anomalies(output.name) > 0)
     return int(abnormal[0]) if len(abnormal) else -1
 
 
-def _delay(case: ScoredCase, output: OutputSpec, limit: float) -> float:
+def _measure_delay(case: ScoredCase, output: OutputSpec, threshold: float) -> float:
     """Return the frames from the onset to the first alarm at or after it; NaN if either is missing."""
-    onset = remembered(case, ("onset", output.name), partial(_onset, case, output))
-    alarms = case.predicted[output.name][onset:] > limit
+    onset = remembered(case, ("onset", output.name), partial(_find_onset, case, output))
+    alarms = case.predicted[output.name][onset:] > threshold
     return float(alarms.argmax()) if onset >= 0 and alarms.any() else math.nan

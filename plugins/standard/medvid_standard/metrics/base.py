@@ -1,4 +1,4 @@
-"""What the metrics of this distribution share."""
+"""The base class and helpers of the standard metrics."""
 
 from collections.abc import Callable, Sequence
 
@@ -6,10 +6,10 @@ from medvid_core.errors import ConfigError
 from medvid_core.metrics import CaseMetric, Metric, ScoredCase, mean
 from medvid_core.specs import OutputSpec
 
-type Parts = dict[str, float]
-"""The value of a metric under ``""``, and its parts under their names."""
+type MetricValues = dict[str, float]
+"""The main value of a metric under ``""``, and its parts (sub-metrics, such as one per class) under their names."""
 
-type Build[T] = Callable[[tuple[OutputSpec, ...]], T]
+type MetricBuilder[T] = Callable[[tuple[OutputSpec, ...]], T]
 
 
 class OutputMetric(CaseMetric):
@@ -21,14 +21,16 @@ class OutputMetric(CaseMetric):
 
     is_mean = False
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
-        """Return the value and the parts of an output."""
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
+        """Return the main value and the sub-metrics of one output."""
         raise NotImplementedError
 
     def per_case(self, case: ScoredCase) -> dict[str, float]:
-        """Return a case's own values, in the outputs whose truth is known."""
-        known = [output for output in self.outputs if output.name in case.true or output.name in case.true_frames]
-        return self._score_outputs([case], known) if self.is_mean else {}
+        """Return the metric of one case alone, for the outputs that have ground truth."""
+        labelled_outputs = [
+            output for output in self.outputs if output.name in case.true or output.name in case.true_frames
+        ]
+        return self._score_outputs([case], labelled_outputs) if self.is_mean else {}
 
     def summarise(self, cases: Sequence[ScoredCase]) -> dict[str, float]:
         """Return the metric over all cases."""
@@ -40,25 +42,28 @@ class OutputMetric(CaseMetric):
         }
 
 
-def average_classes(names: Sequence[str], values: Sequence[float]) -> Parts:
+def average_classes(names: Sequence[str], values: Sequence[float]) -> MetricValues:
     """Return the mean of the defined values and, if there are several, each of them under its name."""
-    return {"": mean(values)} | (dict(zip(names, values, strict=True)) if len(values) > 1 else {})
+    averaged = {"": mean(values)}
+    if len(values) > 1:
+        averaged |= dict(zip(names, values, strict=True))
+    return averaged
 
 
-def of_masks_or_cases(
-    name: str, outputs: tuple[OutputSpec, ...], of_masks: Build[Metric], of_cases: Build[CaseMetric]
+def build_for_masks_or_cases(
+    name: str, outputs: tuple[OutputSpec, ...], of_masks: MetricBuilder[Metric], of_cases: MetricBuilder[CaseMetric]
 ) -> Metric | CaseMetric:
-    """Build a metric whose name exists for masks and for whole cases.
+    """Build a metric, such as ``precision``, that has a pixel-level version and a case-level version.
 
     Raises:
         ConfigError: there are outputs of both kinds.
     """
-    other = next((output.task for output in outputs if output.task != "segmentation"), None)
-    if other is None:
+    other_task = next((output.task for output in outputs if output.task != "segmentation"), None)
+    if other_task is None:
         return of_masks(outputs)
     if any(output.task == "segmentation" for output in outputs):
         raise ConfigError(
-            f"The metric {name!r} means one thing for a segmentation and another for a {other}, and the model has "
+            f"The metric {name!r} means one thing for a segmentation and another for a {other_task}, and the model has "
             "both. Choose one with outputs=[…], or other metrics."
         )
     return of_cases(outputs)

@@ -19,7 +19,7 @@ class ClassMetric(Metric):
         raise NotImplementedError
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return the value of each class, and their mean. Classes that a case does not annotate are left out."""
+        """Return the value of each class, and their mean. Classes that a case does not annotate are skipped."""
         return with_classes(self.name, self.measure(frames).double(), self.outputs, frames.case)
 
 
@@ -31,17 +31,21 @@ class ClassDistance(ClassMetric):
     """
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return the value of each frame: the mean over classes with a value; ``undefined``: share of the others."""
+        """Return each frame's mean over the classes with a value; ``undefined`` is the fraction without one."""
         values = self.measure(frames).double()
-        named = with_classes(self.name, values, self.outputs, frames.case)
+        columns = with_classes(self.name, values, self.outputs, frames.case)
         unit = "mm" if frames.spacing else "pixels"
         undefined = with_classes(self.name, values.isnan().double(), self.outputs, frames.case)[self.name]
-        return {**named, f"{self.name}/{unit}": named[self.name], f"{self.name}/undefined": undefined}
+        return {**columns, f"{self.name}/{unit}": columns[self.name], f"{self.name}/undefined": undefined}
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
         """If some cases are in mm and some in pixels, keep only the part ``pixels`` for the latter."""
-        mm, pixels, undefined = (f"{self.name}/{part}" for part in ("mm", "pixels", "undefined"))
-        if any(mm in row for row in rows):
-            for row in (row for row in rows if pixels in row):
-                own = [name for name in row if name.split("/")[0] == self.name and name not in (pixels, undefined)]
-                row |= dict.fromkeys(own, math.nan)
+        mm_column = f"{self.name}/mm"
+        pixels_column = f"{self.name}/pixels"
+        if not any(mm_column in row for row in rows):
+            return
+        unchanged_columns = (pixels_column, f"{self.name}/undefined")
+        for row in rows:
+            if pixels_column in row:
+                columns = [name for name in row if name.split("/")[0] == self.name and name not in unchanged_columns]
+                row |= dict.fromkeys(columns, math.nan)

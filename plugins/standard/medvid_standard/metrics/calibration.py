@@ -1,4 +1,4 @@
-"""Metrics of whether probabilities can be taken at face value. `medvid.statistics.calibration` has the formulas."""
+"""Calibration metrics: expected calibration error and Brier score. The formulas: `medvid.statistics.calibration`."""
 
 from collections.abc import Sequence
 
@@ -8,42 +8,47 @@ from medvid.prediction.pooling.bags import are_shares
 from medvid.statistics.calibration import adaptive_ece, brier, ece, intercept, slope
 from medvid_core.metrics import CaseMetric, ScoredCase, mean
 from medvid_core.specs import OutputSpec
-from medvid_standard.metrics.base import OutputMetric, Parts
+from medvid_standard.metrics.base import MetricValues, OutputMetric
 
 TOP_CLASS_BINS = 15
-"""As in CardioBench."""
+"""The number of bins of the top-class ECE, as in CardioBench."""
 
 
 class ECE(OutputMetric):
-    """`ece` of the positive class, or its mean over classes, labels or grades.
+    """Expected calibration error (`ece`) of the positive class, or its mean over classes, labels or grades.
 
     Parts, each also by class: ``adaptive``, ``intercept``, ``slope``. For classes also ``top-class``: the ECE of the
     highest probability against whether that class is right.
     """
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the means over classes, and each class."""
         parts = {}
-        each = findings(output, cases)
+        binary_tasks = findings(output, cases)
         for part, measure in (("", ece), ("adaptive", adaptive_ece), ("intercept", intercept), ("slope", slope)):
-            values = {f"{part}/{one.name}" if part else one.name: measure(one.p, one.y) for one in each}
+            prefix = f"{part}/" if part else ""
+            values = {prefix + finding.name: measure(finding.p, finding.y) for finding in binary_tasks}
             parts[part] = mean(list(values.values()))
-            parts |= values if len(values) > 1 else {}
+            if len(values) > 1:
+                parts |= values
         if are_shares(output):
-            p, true = together(cases, output)
-            parts["top-class"] = ece(p.max(1), p.argmax(1) == true, TOP_CLASS_BINS)
+            probabilities, true = together(cases, output)
+            parts["top-class"] = ece(probabilities.max(1), probabilities.argmax(1) == true, TOP_CLASS_BINS)
         return parts
 
 
 class Brier(CaseMetric):
-    """`brier` of the positive class; the sum over three or more classes (0 to 2); the mean over labels or grades."""
+    """Brier score of the positive class; its sum over three or more classes (0 to 2); its mean over labels, grades."""
 
     def per_case(self, case: ScoredCase) -> dict[str, float]:
         """Return the squared error of the case's probabilities."""
-        found = {}
+        row = {}
         for output in self.outputs:
-            if output.name in case.true:
-                p = case.predicted[output.name]
-                y = events(output, case.true[output.name][None])[0]
-                found[self.column(output)] = brier(p, y) * (len(p) if are_shares(output) and len(p) > 2 else 1)
-        return found
+            if output.name not in case.true:
+                continue
+            probabilities = case.predicted[output.name]
+            outcomes = events(output, case.true[output.name][None])[0]
+            is_multiclass = are_shares(output) and len(probabilities) > 2
+            mean_to_sum = len(probabilities) if is_multiclass else 1
+            row[self.column(output)] = brier(probabilities, outcomes) * mean_to_sum
+        return row

@@ -1,11 +1,14 @@
 """Metrics of classes, labels and grades of whole cases.
 
-Conventions. The predicted class is the most probable one; a label is predicted where p > 0.5; the predicted grade is
-the number of thresholds with p > 0.5. Both go by `ScoredCase.get_weighted`. Every case counts the same.
-Of two classes, the ill one is positive.
-With more classes, each is compared with all others, and the value is the unweighted mean over classes (macro); for
-multilabel outputs it is the mean over labels. A metric that needs cases with and without a class (AUROC) is NaN if
-either is missing, and NaN is left out of means. A metric with values per case is their mean.
+Conventions:
+
+- The predicted class is the most probable one. A label is predicted where p > 0.5, and the predicted grade is the
+  number of thresholds with p > 0.5. Decisions use the probabilities of `ScoredCase.get_weighted`.
+- Every case counts the same. Of two classes, the diseased one is positive.
+- With more classes, each is scored one-vs-rest, and the value is the unweighted mean over classes (macro). For
+  multilabel outputs it is the mean over labels.
+- A metric that needs cases with and without a class (AUROC) is NaN if either is missing. Means skip NaN.
+- A metric with values per case is their mean.
 """
 
 import math
@@ -29,19 +32,19 @@ from medvid_core.metrics import ScoredCase, confusion, mean
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.metrics import segmentation
-from medvid_standard.metrics.base import OutputMetric, Parts, average_classes, of_masks_or_cases
+from medvid_standard.metrics.base import MetricValues, OutputMetric, average_classes, build_for_masks_or_cases
 
 
 class Accuracy(OutputMetric):
-    """Share of cases whose class or grade is right; for multilabel outputs, the share of right labels."""
+    """Fraction of cases whose class or grade is correct; for multilabel outputs, the fraction of correct labels."""
 
     is_mean = True
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over cases."""
         predicted, true = together(cases, output, weighted=True)
-        is_right = np.where(np.isnan(true), math.nan, task_of(output).decide(predicted) == true)
-        return {"": mean([mean(row) for row in is_right] if output.task == "multilabel" else is_right)}
+        is_correct = np.where(np.isnan(true), math.nan, task_of(output).decide(predicted) == true)
+        return {"": mean([mean(row) for row in is_correct] if output.task == "multilabel" else is_correct)}
 
 
 class MacroAverage(OutputMetric):
@@ -56,22 +59,23 @@ class MacroAverage(OutputMetric):
         super().__init__(outputs)
         self.rate = rate
 
-    def rate_label(self, counts: Integers) -> float:
+    def score_label(self, counts: Integers) -> float:
         """Return the value of a label, given its confusion matrix [2,2]: by default, that of its presence."""
         return float(self.rate(counts)[1])
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over classes, and each class."""
         if output.task != "multilabel":
             return average_classes(output.classes, self.rate(confusion_of(output, cases)).tolist())
-        labels = ask_about_labels(output, *together(cases, output, weighted=True))
-        return average_classes(output.classes, [self.rate_label(confusion(y, p > 0.5, 2)) for _, p, y in labels])
+        binary_tasks = ask_about_labels(output, *together(cases, output, weighted=True))
+        values = [self.score_label(confusion(true, scores > 0.5, 2)) for _, scores, true in binary_tasks]
+        return average_classes(output.classes, values)
 
 
 class BalancedAccuracy(MacroAverage):
     """Mean recall over the classes that occur."""
 
-    def rate_label(self, counts: Integers) -> float:
+    def score_label(self, counts: Integers) -> float:
         """Return the mean of sensitivity and specificity."""
         return mean(self.rate(counts))
 
@@ -79,9 +83,9 @@ class BalancedAccuracy(MacroAverage):
 class RecallAbsentZero(MacroAverage):
     """Macro recall as in scikit-learn (``zero_division=0``): a class that is predicted but never true counts 0."""
 
-    def rate_label(self, counts: Integers) -> float:
+    def score_label(self, counts: Integers) -> float:
         """Return 0 for a label that is never true, predicted or not."""
-        return 0.0 if counts[0].any() and not counts[1].any() else super().rate_label(counts)
+        return 0.0 if counts[0].any() and not counts[1].any() else super().score_label(counts)
 
 
 def _recall_or_zero(counts: Integers) -> Floats:
@@ -92,22 +96,26 @@ build_f1 = partial(MacroAverage, f1_of)
 build_balanced_accuracy = partial(BalancedAccuracy, recall_of)
 build_recall_absent_zero = partial(RecallAbsentZero, _recall_or_zero)
 build_precision = partial(
-    of_masks_or_cases, "precision", of_masks=segmentation.build_precision, of_cases=partial(MacroAverage, precision_of)
+    build_for_masks_or_cases,
+    "precision",
+    of_masks=segmentation.build_precision,
+    of_cases=partial(MacroAverage, precision_of),
 )
 build_recall = partial(
-    of_masks_or_cases, "recall", of_masks=segmentation.build_recall, of_cases=partial(MacroAverage, recall_of)
+    build_for_masks_or_cases, "recall", of_masks=segmentation.build_recall, of_cases=partial(MacroAverage, recall_of)
 )
 
 
 class AUROC(OutputMetric):
     """Area under the ROC curve; with several classes, the mean over each against all others; parts: each class.
 
-    A class that all cases or no cases have is left out; NaN if that holds for every class.
+    A class that all cases or no cases have is skipped; NaN if that holds for every class.
     """
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over classes, and each class."""
-        return average_classes(output.classes, [auroc(p, y) for _, p, y in questions(output, *together(cases, output))])
+        binary_tasks = questions(output, *together(cases, output))
+        return average_classes(output.classes, [auroc(scores, true) for _, scores, true in binary_tasks])
 
 
 class AveragePrecision(OutputMetric):
@@ -117,14 +125,16 @@ class AveragePrecision(OutputMetric):
     and others lack; NaN if there is none.
     """
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over classes, each class, and the prevalence of each."""
-        asked = questions(output, *together(cases, output))
-        values = {name: average_precision(p, y) for name, p, y in asked}
-        shares = {name: math.nan if math.isnan(values[name]) else float(y.mean()) for name, _, y in asked}
-        parts = {"": mean(list(values.values())), "prevalence": mean(list(shares.values()))}
-        if len(asked) > 1:
-            parts |= values | {f"prevalence/{name}": share for name, share in shares.items()}
+        binary_tasks = questions(output, *together(cases, output))
+        values = {name: average_precision(scores, true) for name, scores, true in binary_tasks}
+        prevalences = {
+            name: math.nan if math.isnan(values[name]) else float(true.mean()) for name, _, true in binary_tasks
+        }
+        parts = {"": mean(list(values.values())), "prevalence": mean(list(prevalences.values()))}
+        if len(binary_tasks) > 1:
+            parts |= values | {f"prevalence/{name}": prevalence for name, prevalence in prevalences.items()}
         return parts
 
 
@@ -133,7 +143,7 @@ class GradeMAE(OutputMetric):
 
     is_mean = True
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over cases."""
         predicted, true = together(cases, output)
         return {"": mean(np.abs(task_of(output).decide(predicted) - true))}
@@ -146,7 +156,7 @@ class Kappa(OutputMetric):
     disagreement: all cases have one grade and are predicted as such.
     """
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return kappa over all cases, at most 1, 0 by chance."""
         predicted, true = together(cases, output)
         counts = confusion(true, task_of(output).decide(predicted), len(output.classes))

@@ -13,8 +13,9 @@ End diastole and end systole are the annotated frames named by the data (metadat
 those with the largest and smallest annotated ventricle. The prediction is measured in the same two frames. EF is in
 percent, 100 (EDV - ESV) / EDV. EF needs no pixel spacing if pixels are square; volumes and the biplane value do.
 
-Annotation and prediction both pass `medvid.measuring.gate`. What it withholds is NaN, and the column
-``withheld/<metric>`` gives the reason.
+Annotation and prediction both pass the plausibility checks of `medvid.measuring.gate`. A value that fails them is
+*withheld*: it is NaN, and the column ``withheld/<metric>`` gives the reason. In arrays, the axis ``side`` has the
+annotation at index 0 and the prediction at index 1.
 """
 
 import itertools
@@ -44,18 +45,19 @@ from medvid_core.specs import OutputSpec
 QUANTITIES = ("", "edv", "esv")
 """The ejection fraction itself, and the volumes."""
 
-_PLANES = ["a2c", "a4c"]
+_BIPLANE_VIEWS = ["a2c", "a4c"]
+# The cardiac phase of a frame; 0 is neither end diastole nor end systole.
 _UNKNOWN = -1
 _ED = 1
 _ES = 2
-_KEY_FRAMES = 5
-"""Fewer frames without times are taken for stills that a person picked, not for a clip."""
+_MIN_UNTIMED_CLIP_FRAMES = 5
+"""Fewer frames without timestamps are treated as stills that a person picked, and not as a clip."""
 _REASONS: tuple[str, ...] = ("", *Reason)
-"""Between the stages of a metric, which pass on only numbers, a reason is its index here."""
+"""Why a value is withheld. A metric's steps pass on only numbers, so a reason is coded by its index here; 0 is none."""
 
 
 class VentricleMetric(Metric):
-    """The error of a number that is measured with the help of the left ventricle, and may be withheld.
+    """Base class of the errors of measurements that depend on the left ventricle and may be withheld.
 
     Raises:
         ConfigError: no class is the left ventricle.
@@ -63,69 +65,79 @@ class VentricleMetric(Metric):
 
     def __init__(self, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__(outputs)
-        self.number = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
+        self.lv_label = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return the discs [T,2,DISCS+1] and faults [T,2] of annotation and prediction, and all else for the gate."""
-        found = remembered(frames, ("ventricle", self.number), lambda: self._outline_frames(frames))
-        return {f"{self.name}/{part}": torch.from_numpy(values) for part, values in found.items()}
+        """Return the discs [T,2,DISCS+1] and reason codes [T,2] of both sides, and the other inputs of the checks."""
+        measurements = remembered(frames, ("ventricle", self.lv_label), lambda: self._outline_frames(frames))
+        return {f"{self.name}/{part}": torch.from_numpy(values) for part, values in measurements.items()}
 
     def _outline_frames(self, frames: ScoredFrames) -> dict[str, Floats]:
-        phases = phases_of(frames)
+        phases = label_cardiac_phases(frames)
         case = frames.case
-        count = len(frames.mask)
+        num_frames = len(frames.mask)
         window = frames.window or Box(0, 0, *frames.mask.shape[1:])
-        zoom = window.height / frames.mask.shape[1], window.width / frames.mask.shape[2]
-        pixel = find_pixel(frames)
-        measured = np.full((count, 2, DISCS + 1), math.nan)
-        faults = np.zeros((count, 2))
-        shapes = np.full(count, math.nan)
-        for number in np.flatnonzero(phases).tolist():
-            for side, (classes, around) in enumerate(survey_sides(frames, number, self.outputs[0])):
-                mask = classes == self.number
-                measured[number, side], fault = outline(mask, pixel, around)
+        zoom = (window.height / frames.mask.shape[1], window.width / frames.mask.shape[2])
+        pixel = find_pixel_size(frames)
+        discs = np.full((num_frames, 2, DISCS + 1), math.nan)
+        faults = np.zeros((num_frames, 2))
+        elongations = np.full(num_frames, math.nan)
+        for index in np.flatnonzero(phases).tolist():
+            for side, (classes, surroundings) in enumerate(describe_true_and_predicted(frames, index, self.outputs[0])):
+                mask = classes == self.lv_label
+                discs[index, side], fault = outline(mask, pixel, surroundings)
                 if case and case.regions and not fault:
-                    own = case.spacing_at(np.argwhere(largest_piece(mask)) * zoom + window[:2])
-                    fits = (
-                        own and frames.spacing and is_same_scale((own[0] * zoom[0], own[1] * zoom[1]), frames.spacing)
+                    # Ultrasound regions can differ in scale: the ventricle must lie in one with the assumed spacing.
+                    region_spacing = case.spacing_at(np.argwhere(largest_piece(mask)) * zoom + window[:2])
+                    has_assumed_scale = (
+                        region_spacing
+                        and frames.spacing
+                        and is_same_scale((region_spacing[0] * zoom[0], region_spacing[1] * zoom[1]), frames.spacing)
                     )
-                    fault = "" if fits else Reason.REGIONS
-                faults[number, side] = _REASONS.index(fault)
+                    fault = "" if has_assumed_scale else Reason.REGIONS
+                faults[index, side] = _REASONS.index(fault)
             if case and not gate.view_of(case):
-                shapes[number] = elongation(frames.mask_array[number] == self.number, pixel)
+                elongations[index] = elongation(frames.mask_array[index] == self.lv_label, pixel)
+        # The reason code of the view, the number of frames and the duration in seconds.
         clip = [_REASONS.index(gate.view_obstacle(case)), case.frames, duration(case) or math.nan] if case else [0] * 3
         return {
-            "discs": measured,
+            "discs": discs,
             "faults": faults,
-            "elongation": shapes,
+            "elongation": elongations,
             "phase": phases,
-            "mm": np.full(count, float(frames.spacing is not None)),
-            "clip": np.tile(np.array(clip, np.float64), (count, 1)),
+            "mm": np.full(num_frames, float(frames.spacing is not None)),
+            "clip": np.tile(np.array(clip, np.float64), (num_frames, 1)),
         }
 
-    def find_ends(self, values: Mapping[str, Floats]) -> tuple[list[int], list[str]]:
-        """Return the places of end diastole and end systole, and why annotation and prediction give no values."""
-        own = {name.rpartition("/")[2]: each for name, each in values.items()}
-        of_view, frames, seconds = own["clip"][0]
-        annotated = np.array([summed_discs(each[0], each[0]) for each in own["discs"]])
-        chosen = list(ends_of_beat(own["phase"], annotated) or ())
-        if of_view or not chosen:
-            return [], [_REASONS[int(of_view)] or Reason.ONE_FRAME] * 2
-        true, predicted = (
-            _REASONS[int(of_ed or of_es)] or judge_areas(own["discs"][chosen, side])
-            for side, (of_ed, of_es) in enumerate(own["faults"][chosen].T)
+    def find_ed_and_es(self, values: Mapping[str, Floats]) -> tuple[list[int], list[str]]:
+        """Return the indices of end diastole and end systole, and why annotation and prediction are withheld.
+
+        There are no indices if the view is unsuitable or there are no two such frames. An empty reason means none.
+        """
+        columns = {name.rpartition("/")[2]: column for name, column in values.items()}
+        view_code, num_frames, seconds = columns["clip"][0]
+        true_volumes = np.array([summed_discs(discs[0], discs[0]) for discs in columns["discs"]])
+        ends = list(select_ed_and_es(columns["phase"], true_volumes) or ())
+        if view_code or not ends:
+            return [], [_REASONS[int(view_code)] or Reason.ONE_FRAME] * 2
+        true_reason, predicted_reason = (
+            _REASONS[int(ed_code or es_code)] or judge_areas(columns["discs"][ends, side])
+            for side, (ed_code, es_code) in enumerate(columns["faults"][ends].T)
         )
-        true = true or gate.shape_obstacle(own["elongation"][chosen])
-        # a few annotated frames were picked by a person; if all are annotated, nobody has said that they hold a beat
-        picked = own["phase"][0] != _UNKNOWN or len(annotated) < frames or np.isnan(annotated).any()
-        if not (true or picked) and frames > 2 and not (math.isnan(seconds) and frames < _KEY_FRAMES):
-            true = beat_obstacle(annotated, None if math.isnan(seconds) else seconds)
-        return chosen, [true, true or predicted]
+        true_reason = true_reason or gate.shape_obstacle(columns["elongation"][ends])
+        # A person chose the frames if only some are annotated. If all are, nothing guarantees a complete beat.
+        is_hand_picked = (
+            columns["phase"][0] != _UNKNOWN or len(true_volumes) < num_frames or np.isnan(true_volumes).any()
+        )
+        is_clip = num_frames > 2 and not (math.isnan(seconds) and num_frames < _MIN_UNTIMED_CLIP_FRAMES)
+        if not true_reason and not is_hand_picked and is_clip:
+            true_reason = beat_obstacle(true_volumes, None if math.isnan(seconds) else seconds)
+        return ends, [true_reason, true_reason or predicted_reason]
 
     def criterion(self, summary: Mapping[str, float]) -> float:
         """Return the mean error, in which a case without a predicted value counts as wrong by 100."""
-        missed = summary.get(f"{self.name}/undefined", 0.0)
-        return (1 - missed) * super().criterion(summary) + 100 * missed
+        undefined_fraction = summary.get(f"{self.name}/undefined", 0.0)
+        return (1 - undefined_fraction) * super().criterion(summary) + 100 * undefined_fraction
 
 
 class EjectionFraction(VentricleMetric):
@@ -135,12 +147,12 @@ class EjectionFraction(VentricleMetric):
     ``biplane/``, the same for the two views of a study together, in the row of its first case. Over cases: mean
     absolute error, ``bias`` (mean of predicted - true), ``lower`` and ``upper`` limits of agreement (bias ∓ 1.96 SD,
     n - 1), ``rmse``, ``correlation`` (Pearson's), ``slope`` of predicted on true, for each of these; ``undefined``:
-    share of the cases with a true but no predicted EF, because the ventricle is missing or the value is withheld.
+    fraction of the cases with a true but no predicted EF, because the ventricle is missing or the value is withheld.
     """
 
-    def volume_ml(self, one: Floats, other: Floats) -> float:
+    def compute_volume_ml(self, first_view: Floats, second_view: Floats) -> float:
         """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
-        return summed_discs(one, other)
+        return summed_discs(first_view, second_view)
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the columns of a case, and arrays for `across`.
@@ -151,115 +163,128 @@ class EjectionFraction(VentricleMetric):
         """
         if not values:
             return {}
-        own = {name.rpartition("/")[2]: each for name, each in values.items()}
-        chosen, faults = self.find_ends(values)
-        if not chosen:
-            return self._with_reasons([gate.withheld(faults[0])] * 2)
-        in_mm = bool(own["mm"][0])
-        beat = own["discs"][chosen]
-        true, predicted = self._functions(beat, beat, in_mm)
-        if obstacle := faults[0] or true.ef.reason:
+        columns = {name.rpartition("/")[2]: column for name, column in values.items()}
+        ends, (true_reason, predicted_reason) = self.find_ed_and_es(values)
+        if not ends:
+            return self._make_columns_with_reasons([gate.withheld(true_reason)] * 2)
+        in_mm = bool(columns["mm"][0])
+        discs = columns["discs"][ends]
+        true, predicted = self._compute_ef_and_volumes(discs, discs, in_mm)
+        obstacle = true_reason or true.ef.reason
+        if obstacle:
             true = predicted = gate.withheld(obstacle)
-        elif faults[1]:
-            predicted = gate.withheld(faults[1])
-            beat[:, 1] = math.nan
-        kept = {f"{self.name}/discs": beat} if in_mm and not obstacle else {}
-        if own["phase"][chosen[0]] == _ES and not obstacle:
-            kept[f"{self.name}/swapped"] = np.array(chosen, np.float64)
-        return {**self._with_reasons([true, predicted]), **kept, f"{self.name}/elongation": own["elongation"][chosen]}
+        elif predicted_reason:
+            predicted = gate.withheld(predicted_reason)
+            discs[:, 1] = math.nan
+        row = self._make_columns_with_reasons([true, predicted])
+        if in_mm and not obstacle:
+            row[f"{self.name}/discs"] = discs
+        if columns["phase"][ends[0]] == _ES and not obstacle:
+            row[f"{self.name}/swapped"] = np.array(ends, np.float64)
+        row[f"{self.name}/elongation"] = columns["elongation"][ends]
+        return row
 
-    def _functions(self, one: Floats, other: Floats, in_mm: bool) -> list[gate.Function]:
-        """Judge annotation and prediction by the discs [2,2,DISCS+1] of two views; a single view is given twice."""
-        volumes = [[self.volume_ml(one[phase, side], other[phase, side]) for phase in range(2)] for side in range(2)]
+    def _compute_ef_and_volumes(self, first_view: Floats, second_view: Floats, in_mm: bool) -> list[gate.Function]:
+        """Return EF and volumes of both sides from two views' discs [2,2,DISCS+1]; a single view is given twice."""
+        volumes = [
+            [self.compute_volume_ml(first_view[phase, side], second_view[phase, side]) for phase in range(2)]
+            for side in range(2)
+        ]
         return [gate.function_of(edv, esv, in_mm) for edv, esv in volumes]
 
-    def _with_reasons(self, both: Sequence[gate.Function]) -> dict[str, float | Floats]:
-        reasons = np.array([[_REASONS.index(each.reason) for each in side[:2]] for side in both], np.float64)
-        return {**self._columns("", both), f"{self.name}/reasons": reasons}
+    def _make_columns_with_reasons(self, results: Sequence[gate.Function]) -> dict[str, float | Floats]:
+        codes = [[_REASONS.index(measurement.reason) for measurement in result[:2]] for result in results]
+        reasons = np.array(codes, np.float64)
+        return {**self._make_columns("", results), f"{self.name}/reasons": reasons}
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
-        """Say what was withheld, and add the biplane columns if a study has one two- and one four-chamber view.
+        """Record what was withheld, and add the biplane columns if a study has one two- and one four-chamber view.
 
         A short-axis slice can be oblong: if most ventricles of unknown views are round, none of them is measured.
         """
-        shape = f"{self.name}/elongation"
-        unknown = [row for row in rows if shape in row and not np.isnan(row[shape]).any()]
-        oblong = [row for row in unknown if not gate.shape_obstacle(row[shape])]
-        for row in oblong if 2 * len(oblong) < len(unknown) else ():
-            row |= self._with_reasons([gate.withheld(Reason.MOSTLY_ROUND)] * 2)
+        elongation_column = f"{self.name}/elongation"
+        unknown_views = [row for row in rows if elongation_column in row and not np.isnan(row[elongation_column]).any()]
+        oblong_views = [row for row in unknown_views if not gate.shape_obstacle(row[elongation_column])]
+        if 2 * len(oblong_views) < len(unknown_views):
+            for row in oblong_views:
+                row |= self._make_columns_with_reasons([gate.withheld(Reason.MOSTLY_ROUND)] * 2)
         for row in rows:
-            if said := _in_words(row.get(f"{self.name}/reasons", np.zeros((2, 2)))):
-                row[WITHHELD + self.name] = said
+            explanation = _format_reasons(row.get(f"{self.name}/reasons", np.zeros((2, 2))))
+            if explanation:
+                row[WITHHELD + self.name] = explanation
             if f"{self.name}/swapped" in row:
                 row[SWAPPED + self.name] = "ed_frame and es_frame"
-        found = dict(self._biplane(rows, cases))
-        for number, row in enumerate(rows if found else ()):
+        biplane_results = dict(self._measure_biplane(rows, cases))
+        if not biplane_results:
+            return
+        for index, row in enumerate(rows):
             if self.name in row:
-                row |= self._columns("biplane", found.get(number, [gate.withheld("")] * 2))
+                row |= self._make_columns("biplane", biplane_results.get(index, [gate.withheld("")] * 2))
 
-    def _biplane(
+    def _measure_biplane(
         self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]
     ) -> Iterator[tuple[int, list[gate.Function]]]:
         """Yield the index of a study's first row, with the biplane values of annotation and prediction."""
         studies: dict[tuple[str, str], list[int]] = {}
-        for number, (row, case) in enumerate(zip(rows, cases, strict=True)):
-            if case.study_id and gate.view_of(case) in _PLANES and f"{self.name}/discs" in row:
-                studies.setdefault((case.group_id, case.study_id), []).append(number)
+        for index, (row, case) in enumerate(zip(rows, cases, strict=True)):
+            if case.study_id and gate.view_of(case) in _BIPLANE_VIEWS and f"{self.name}/discs" in row:
+                studies.setdefault((case.group_id, case.study_id), []).append(index)
         for pair in studies.values():
-            if sorted(gate.view_of(cases[number]) for number in pair) == _PLANES:
-                one, other = (rows[number][f"{self.name}/discs"] for number in pair)
-                yield pair[0], self._functions(one, other, True)
+            if sorted(gate.view_of(cases[index]) for index in pair) == _BIPLANE_VIEWS:
+                first_view, second_view = (rows[index][f"{self.name}/discs"] for index in pair)
+                yield pair[0], self._compute_ef_and_volumes(first_view, second_view, True)
 
-    def _columns(self, views: str, both: Sequence[gate.Function]) -> dict[str, float]:
+    def _make_columns(self, views: str, results: Sequence[gate.Function]) -> dict[str, float]:
         """Return the columns of a case from what is measured in annotation and prediction."""
-        found = {}
-        for quantity, of_true, of_predicted in zip(QUANTITIES, *both, strict=True):
-            true = of_true.value
-            predicted = of_predicted.value
-            column = _joined(self.name, views, quantity)
-            found[column] = abs(float(predicted - true))
-            found |= {f"{column}/true": float(true), f"{column}/predicted": float(predicted)}
-        return found
+        columns = {}
+        for quantity, true_measurement, predicted_measurement in zip(QUANTITIES, *results, strict=True):
+            true = true_measurement.value
+            predicted = predicted_measurement.value
+            column = _join_column_name(self.name, views, quantity)
+            columns[column] = abs(float(predicted - true))
+            columns |= {f"{column}/true": float(true), f"{column}/predicted": float(predicted)}
+        return columns
 
     def summarise(self, rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
         """Return the agreement over all cases."""
-        found: dict[str, float] = {}
+        summary: dict[str, float] = {}
         for views, quantity in itertools.product(("", "biplane"), QUANTITIES):
-            column = _joined(self.name, views, quantity)
+            column = _join_column_name(self.name, views, quantity)
             if not views or any(f"{column}/true" in row for row in rows):
-                found |= agreement(column, list_pairs(column, rows))
-        return found
+                summary |= agreement(column, list_pairs(column, rows))
+        return summary
 
 
 class AreaLengthEjectionFraction(EjectionFraction):
-    """The same by area and length."""
+    """Absolute error of the EF by the area-length method, in percentage points."""
 
-    def volume_ml(self, one: Floats, other: Floats) -> float:
+    def compute_volume_ml(self, first_view: Floats, second_view: Floats) -> float:
         """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
-        areas = [each[:DISCS].sum() * each[DISCS] / DISCS for each in (one, other)]
-        return float(8 * areas[0] * areas[1] / (3 * math.pi * min(one[DISCS], other[DISCS]))) / 1000
+        areas = [discs[:DISCS].sum() * discs[DISCS] / DISCS for discs in (first_view, second_view)]
+        return float(8 * areas[0] * areas[1] / (3 * math.pi * min(first_view[DISCS], second_view[DISCS]))) / 1000
 
 
 class CamusEjectionFraction(EjectionFraction):
-    """The same as CAMUS computes it, which is about 8 points lower: both phases get the longest of all long axes.
+    """Error of the EF as CAMUS computes it, about 8 points lower: both phases get the longest of all long axes.
 
     If the data state an ejection fraction, the column ``stated`` has it.
     """
 
-    def _functions(self, one: Floats, other: Floats, in_mm: bool) -> list[gate.Function]:
-        views = np.array([one, other])
+    def _compute_ef_and_volumes(self, first_view: Floats, second_view: Floats, in_mm: bool) -> list[gate.Function]:
+        views = np.array([first_view, second_view])
         views[..., DISCS] = views[..., DISCS].max((0, 1))
-        return super()._functions(views[0], views[1], in_mm)
+        return super()._compute_ef_and_volumes(views[0], views[1], in_mm)
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
         """Add the stated values."""
         super().across(rows, cases)
         for row, case in zip(rows, cases, strict=True):
-            if self.name in row and isinstance(stated := case.targets.get("ejection_fraction"), float):
+            stated = case.targets.get("ejection_fraction")
+            if self.name in row and isinstance(stated, float):
                 row[f"{self.name}/stated"] = stated
 
 
-def find_pixel(frames: ScoredFrames) -> tuple[float, float]:
+def find_pixel_size(frames: ScoredFrames) -> tuple[float, float]:
     """Return the height and the width of a pixel of these arrays: in mm if known, and else in proportion."""
     height, width = frames.mask_array.shape[1:]
     window = frames.window or Box(0, 0, height, width)
@@ -267,17 +292,21 @@ def find_pixel(frames: ScoredFrames) -> tuple[float, float]:
     return frames.spacing or (window.height / height, window.width / width * aspect)
 
 
-def survey_sides(frames: ScoredFrames, place: int, output: OutputSpec) -> list[tuple[Array, Surroundings]]:
+def describe_true_and_predicted(
+    frames: ScoredFrames, index: int, output: OutputSpec
+) -> list[tuple[Array, Surroundings]]:
     """Return the classes [H,W] of a frame with their surroundings, in annotation and prediction."""
-    return remembered(frames, ("surroundings", place), lambda: _survey_sides(frames, place, output))
+    return remembered(frames, ("surroundings", index), lambda: _describe_true_and_predicted(frames, index, output))
 
 
-def _survey_sides(frames: ScoredFrames, place: int, output: OutputSpec) -> list[tuple[Array, Surroundings]]:
-    drawn = frames.mask_array[place]
-    predicted = frames.predicted_array[place] * (drawn != UNLABELLED)
+def _describe_true_and_predicted(
+    frames: ScoredFrames, index: int, output: OutputSpec
+) -> list[tuple[Array, Surroundings]]:
+    annotated = frames.mask_array[index]
+    predicted = frames.predicted_array[index] * (annotated != UNLABELLED)
     sector = remembered(frames, "sector", lambda: _find_sector(frames))
-    height, width = find_pixel(frames)
-    return [(classes, survey_frame(classes, output, sector, width / height)) for classes in (drawn, predicted)]
+    height, width = find_pixel_size(frames)
+    return [(classes, survey_frame(classes, output, sector, width / height)) for classes in (annotated, predicted)]
 
 
 def _find_sector(frames: ScoredFrames) -> Sector | None:
@@ -289,22 +318,22 @@ def _find_sector(frames: ScoredFrames) -> Sector | None:
     return find_sector(case, frames.mask_array.shape[1:]) if is_whole else None
 
 
-def _in_words(reasons: Floats) -> str:
+def _format_reasons(reasons: Floats) -> str:
     """Return what was withheld and why, given the reasons [annotation and prediction, EF and volumes]."""
-    for column, what in enumerate(("EF", "volumes")):
-        for side, whose in enumerate(("true", "predicted")):
+    for column, quantity in enumerate(("EF", "volumes")):
+        for side, side_name in enumerate(("true", "predicted")):
             if reasons[side, column]:
-                return f"{whose} {what}: {_REASONS[int(reasons[side, column])]}"
+                return f"{side_name} {quantity}: {_REASONS[int(reasons[side, column])]}"
     return ""
 
 
-def _joined(*parts: str) -> str:
-    """A column's name."""
+def _join_column_name(*parts: str) -> str:
+    """Join the non-empty components of a column's name with slashes."""
     return "/".join(part for part in parts if part)
 
 
-def phases_of(frames: ScoredFrames) -> Floats:
-    """Which frames are end diastole and end systole, [T]; 0: neither; all unknown unless both are named and drawn."""
+def label_cardiac_phases(frames: ScoredFrames) -> Floats:
+    """Return each frame's phase [T]: `_ED`, `_ES` or 0; all `_UNKNOWN` unless the data name and annotate both."""
     case = frames.case
     named = named_frames(case) if case else ()
     if case is None or not named or not all(map(case.is_labelled, named)):
@@ -312,8 +341,8 @@ def phases_of(frames: ScoredFrames) -> Floats:
     return np.array([{named[0]: _ED, named[1]: _ES}.get(index, 0) for index in frames.indices], np.float64)
 
 
-def ends_of_beat(phases: Floats, annotated: Floats) -> tuple[int, int] | None:
-    """Indices of end diastole and end systole among a case's frames, by phase, else by volume [T]; None if unknown.
+def select_ed_and_es(phases: Floats, true_volumes: Floats) -> tuple[int, int] | None:
+    """Return the indices of end diastole and end systole, by phase [T], else by volume [T]; None if unknown.
 
     Of two named frames, end diastole is the one with the larger annotated ventricle: tables mix them up.
     """
@@ -324,7 +353,7 @@ def ends_of_beat(phases: Floats, annotated: Floats) -> tuple[int, int] | None:
             return None
         first = int(ed[0])
         second = int(es[0])
-        return (second, first) if annotated[second] > annotated[first] else (first, second)
-    if (~np.isnan(annotated)).sum() < 2:
+        return (second, first) if true_volumes[second] > true_volumes[first] else (first, second)
+    if (~np.isnan(true_volumes)).sum() < 2:
         return None
-    return int(np.nanargmax(annotated)), int(np.nanargmin(annotated))
+    return int(np.nanargmax(true_volumes)), int(np.nanargmin(true_volumes))

@@ -1,4 +1,4 @@
-"""Scores of events: whether instants are found in time, and whether bouts and instants are counted right."""
+"""Event metrics: the F1 of instants (events without a duration), and the error in counting bouts and instants."""
 
 import math
 from collections.abc import Sequence
@@ -13,7 +13,7 @@ from medvid.statistics.segments import segments
 from medvid_core.arrays import Floats, Integers
 from medvid_core.metrics import ScoredCase, mean
 from medvid_core.specs import OutputSpec
-from medvid_standard.metrics.base import OutputMetric, Parts, average_classes
+from medvid_standard.metrics.base import MetricValues, OutputMetric, average_classes
 from medvid_standard.metrics.workflow import VideoMetric
 
 TOLERANCES_S = {"": 0.1, "one-frame": 0.0, "one-second": 1.0}
@@ -26,22 +26,28 @@ def count_matches(case: ScoredCase, output: OutputSpec, tolerance_s: float = TOL
     true = case.true_frames.get(output.name, np.full(len(predicted), math.nan))
     times_s = np.arange(len(true)) / (case.fps or math.nan) if case.times_s is None else case.times_s
     counts = []
-    for number in range(1, len(output.classes)):
-        found = np.flatnonzero((predicted == number) & ~np.isnan(true))
-        wanted = np.flatnonzero(true == number)
-        counts.append((_match_in_order(found, wanted, times_s, tolerance_s), len(found), len(wanted)))
+    for class_index in range(1, len(output.classes)):
+        predicted_frames = np.flatnonzero((predicted == class_index) & ~np.isnan(true))
+        true_frames = np.flatnonzero(true == class_index)
+        counts.append(
+            (
+                _match_in_order(predicted_frames, true_frames, times_s, tolerance_s),
+                len(predicted_frames),
+                len(true_frames),
+            )
+        )
     return np.array(counts, np.int64).reshape(-1, 3)
 
 
-def _match_in_order(found: Integers, wanted: Integers, times_s: Floats, tolerance_s: float) -> int:
-    """Return the most pairs that two lists of rising frames can form, if each frame is used once."""
-    remaining = wanted.tolist()[::-1]
+def _match_in_order(predicted_frames: Integers, true_frames: Integers, times_s: Floats, tolerance_s: float) -> int:
+    """Return the size of the largest one-to-one matching of two sorted lists of frames, within the tolerance."""
+    remaining = true_frames.tolist()[::-1]
     matches = 0
 
-    def is_near(one: int, other: int) -> bool:
-        return abs(one - other) <= 1 or round(float(abs(times_s[one] - times_s[other])), 6) <= tolerance_s
+    def is_near(first: int, second: int) -> bool:
+        return abs(first - second) <= 1 or round(float(abs(times_s[first] - times_s[second])), 6) <= tolerance_s
 
-    for frame in found.tolist():
+    for frame in predicted_frames.tolist():
         while remaining and remaining[-1] < frame and not is_near(frame, remaining[-1]):
             remaining.pop()
         if remaining and is_near(frame, remaining[-1]):
@@ -56,15 +62,18 @@ class InstantF1(OutputMetric):
     Each true instant is found at most once. Without a frame rate, every tolerance is one frame.
     """
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the F1 at each tolerance, and that of each class."""
-        parts: Parts = {}
+        parts: MetricValues = {}
         for part, tolerance_s in TOLERANCES_S.items():
             count = partial(count_matches, output=output, tolerance_s=tolerance_s)
             counts = stacked(cases, (self.name, output.name, part), count)
             matched, predicted, true = counts.reshape(-1, len(output.classes) - 1, 3).sum(0).T
             scores = np.where(predicted + true > 0, 2 * matched / (predicted + true).clip(1), math.nan)
-            parts |= {part: mean(scores)} if part else average_classes(output.classes[1:], scores.tolist())
+            if part:
+                parts[part] = mean(scores)
+            else:
+                parts |= average_classes(output.classes[1:], scores.tolist())
         return parts
 
 

@@ -1,10 +1,12 @@
-"""Metrics of the class of every frame: actions, phases.
+"""Metrics of frame classification, as in action segmentation and phase recognition.
 
-Conventions. The predicted class of a frame is the most probable one. Frames without annotation are first removed from
-both sequences. A segment is a run of frames of one class; every class counts, background too, except in metrics called
-``…-foreground``. Each metric says whether it is averaged over videos or pooled over all of them. Undefined values are
-NaN. A metric with values per case is their mean. All are shares, 0 to 1; papers report edit score and segmental F1
-times 100.
+Conventions:
+
+- The predicted class of a frame is the most probable one. Frames without annotation are first removed from both
+  sequences.
+- A segment is a run of frames of one class. Every class counts, background too, except in the ``…-foreground`` metrics.
+- Each metric states whether it is averaged over videos or pooled over all of them. Undefined values are NaN.
+- All are fractions, 0 to 1; papers report edit score and segmental F1 times 100.
 """
 
 import math
@@ -21,33 +23,35 @@ from medvid_core.arrays import Integers
 from medvid_core.errors import ConfigError
 from medvid_core.metrics import ScoredCase, confusion, mean
 from medvid_core.specs import OutputSpec
-from medvid_standard.metrics.base import OutputMetric, Parts, average_classes
+from medvid_standard.metrics.base import MetricValues, OutputMetric, average_classes
 
 OVERLAPS = {"10": 0.1, "25": 0.25, "": 0.5}
 """The overlap at which a segment counts as found, for each part of ``segmental-f1``."""
 
 BACKGROUND = "background"
-"""The class whose segments ``…-foreground`` leaves out, as MS-TCN's evaluation does (Farha & Gall, CVPR 2019)."""
+"""The class whose segments ``…-foreground`` ignores, as MS-TCN's evaluation does (Farha & Gall, CVPR 2019)."""
 
 
-def matched_segments(true: Integers, predicted: Integers, overlap: float, left_out: int = -1) -> Integers:
+def count_segment_matches(true: Integers, predicted: Integers, overlap: float, left_out: int = -1) -> Integers:
     """Return the number of true positive, false positive and false negative segments, [3].
 
     As in Lea et al., CVPR 2017: a predicted segment is right if its intersection over union with the true segment of
     its class that it overlaps most is at least ``overlap`` and no earlier segment was matched to that one; each true
     segment is found at most once. Segments of the class ``left_out`` do not count.
     """
-    wanted = segments(true, left_out)
+    true_classes, true_starts, true_ends = segments(true, left_out)
     classes, starts, ends = segments(predicted, left_out)
-    best = np.full(len(classes), -math.inf)
-    matches = np.zeros(len(classes), np.int64)
-    for number, (name, start, end) in enumerate(zip(*wanted, strict=True)):  # the true segments are usually fewer
-        shared = np.minimum(end, ends) - np.maximum(start, starts)
-        ratio = shared / (np.maximum(end, ends) - np.minimum(start, starts)) * (classes == name)
-        matches[ratio > best] = number
-        best = np.maximum(best, ratio)
-    right = len(np.unique(matches[best >= overlap]))
-    return np.array([right, len(classes) - right, len(wanted[0]) - right])
+    best_iou = np.full(len(classes), -math.inf)
+    best_match = np.zeros(len(classes), np.int64)
+    # Loop over the true segments, which are usually fewer than the predicted ones.
+    for index, (true_class, start, end) in enumerate(zip(true_classes, true_starts, true_ends, strict=True)):
+        intersection = np.minimum(end, ends) - np.maximum(start, starts)
+        union = np.maximum(end, ends) - np.minimum(start, starts)
+        iou = intersection / union * (classes == true_class)
+        best_match[iou > best_iou] = index
+        best_iou = np.maximum(best_iou, iou)
+    true_positives = len(np.unique(best_match[best_iou >= overlap]))
+    return np.array([true_positives, len(classes) - true_positives, len(true_classes) - true_positives])
 
 
 def edit_score(true: Integers, predicted: Integers, left_out: int = -1) -> float:
@@ -59,19 +63,20 @@ def edit_score(true: Integers, predicted: Integers, left_out: int = -1) -> float
     shorter, longer = sorted((segments(true, left_out)[0], segments(predicted, left_out)[0]), key=len)
     if not len(longer):
         return math.nan
-    row = places = np.arange(len(longer) + 1)
+    positions = np.arange(len(longer) + 1)
+    row = positions  # of the dynamic programming table; a running minimum handles all insertions at once
     for label in shorter:
         without_insertions = np.append(row[0] + 1, np.minimum(row[1:] + 1, row[:-1] + (longer != label)))
-        row = np.minimum.accumulate(without_insertions - places) + places
+        row = np.minimum.accumulate(without_insertions - positions) + positions
     return 1 - int(row[-1]) / len(longer)
 
 
-def _count_frames(case: ScoredCase, output: OutputSpec) -> Integers:
+def _compute_frame_confusion(case: ScoredCase, output: OutputSpec) -> Integers:
     """Return the confusion matrix of a case's frames [K,K]."""
     return confusion(*known_frames(case, output), len(output.classes))
 
 
-class _OfVideos(OutputMetric):
+class _MeanOverVideos(OutputMetric):
     """A metric that is a mean over videos. Its parts exist only for all of them together."""
 
     def score_video(self, case: ScoredCase, output: OutputSpec) -> float:
@@ -80,46 +85,46 @@ class _OfVideos(OutputMetric):
 
     def per_case(self, case: ScoredCase) -> dict[str, float]:
         """Return the value of a video."""
-        known = [output for output in self.outputs if output.name in case.true_frames]
-        return {self.column(output): self.average([case], output) for output in known}
+        labelled_outputs = [output for output in self.outputs if output.name in case.true_frames]
+        return {self.column(output): self.average([case], output) for output in labelled_outputs}
 
     def average(self, cases: Sequence[ScoredCase], output: OutputSpec) -> float:
         """Return the mean over videos."""
         return mean(stacked(cases, (self.name, output.name), partial(self.score_video, output=output)))
 
 
-class FrameAccuracy(_OfVideos):
-    """Share of a video's frames whose class is right, then the mean over videos, whatever their length.
+class FrameAccuracy(_MeanOverVideos):
+    """Fraction of a video's frames whose class is correct, then the mean over videos, whatever their length.
 
-    Part ``pooled``: the share over all frames of all videos, as reported in action segmentation.
+    Part ``pooled``: the fraction over all frames of all videos, as reported in action segmentation.
     """
 
     def score_video(self, case: ScoredCase, output: OutputSpec) -> float:
-        """Return the share of frames that are right."""
-        return _share_right(_count_frames(case, output))
+        """Return the fraction of frames that are correct."""
+        return _compute_accuracy(_compute_frame_confusion(case, output))
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
-        """Return the mean over videos, and the share of all frames."""
-        return {"": self.average(cases, output), "pooled": _share_right(_pool_frames(cases, output))}
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
+        """Return the mean over videos, and the accuracy over all frames."""
+        return {"": self.average(cases, output), "pooled": _compute_accuracy(_pool_frame_confusion(cases, output))}
 
 
 class FrameF1(OutputMetric):
     """Macro F1 of frames, pooled over all videos: mean over classes of 2 TP / (2 TP + FP + FN); parts: each class.
 
-    Pooled, because most videos lack some class. Classes that are neither true nor predicted anywhere are left out.
+    Pooled, because most videos lack some class. Classes that are neither true nor predicted anywhere are skipped.
     """
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over classes, and each class."""
-        return average_classes(output.classes, f1_of(_pool_frames(cases, output)).tolist())
+        return average_classes(output.classes, f1_of(_pool_frame_confusion(cases, output)).tolist())
 
 
-class _OfSegments(OutputMetric):
+class _SegmentMetric(OutputMetric):
     """A metric of segments.
 
     Args:
         outputs: the classes of frames.
-        foreground: whether to leave out the class `BACKGROUND`.
+        foreground: whether to ignore the class `BACKGROUND`.
 
     Raises:
         ConfigError: there is no such class.
@@ -135,21 +140,22 @@ class _OfSegments(OutputMetric):
             )
 
 
-class SegmentalF1(_OfSegments):
+class SegmentalF1(_SegmentMetric):
     """F1 of segments that overlap a true one by at least 50 % (intersection over union); parts ``10`` and ``25``.
 
-    Lea et al., CVPR 2017 (`matched_segments`). Counts are summed over all videos, then F1 = 2 TP / (2 TP + FP + FN).
+    As in Lea et al., CVPR 2017 (`count_segment_matches`). The counts are summed over all videos, and then
+    F1 = 2 TP / (2 TP + FP + FN).
     """
 
-    def _matches(self, case: ScoredCase, output: OutputSpec) -> Integers:
+    def _count_matches(self, case: ScoredCase, output: OutputSpec) -> Integers:
         """Return the counts of a case for every overlap, [3,3]."""
         classes = known_frames(case, output)
         left_out = self.left_out[output.name]
-        return np.stack([matched_segments(*classes, overlap, left_out) for overlap in OVERLAPS.values()])
+        return np.stack([count_segment_matches(*classes, overlap, left_out) for overlap in OVERLAPS.values()])
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return segmental F1 at 10, 25 and 50 % overlap."""
-        counts = stacked(cases, (self.name, output.name), partial(self._matches, output=output))
+        counts = stacked(cases, (self.name, output.name), partial(self._count_matches, output=output))
         totals = counts.reshape(-1, len(OVERLAPS), 3).sum(0).tolist()
         return {
             part: 2 * tp / (2 * tp + fp + fn) if tp + fp + fn else math.nan
@@ -157,7 +163,7 @@ class SegmentalF1(_OfSegments):
         }
 
 
-class EditScore(_OfSegments, _OfVideos):
+class EditScore(_SegmentMetric, _MeanOverVideos):
     """Segmental edit score (Lea et al., ECCV 2016) of each video: `edit_score`; then the mean over videos.
 
     Part ``segment-ratio``, if every class counts: a video's predicted segments for each true one, averaged likewise.
@@ -167,7 +173,7 @@ class EditScore(_OfSegments, _OfVideos):
         """Return the edit score."""
         return edit_score(*known_frames(case, output), self.left_out[output.name])
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the means over videos."""
         parts = {"": self.average(cases, output)}
         if self.left_out[output.name] < 0:
@@ -185,13 +191,13 @@ build_segmental_f1_foreground = partial(SegmentalF1, foreground=True)
 build_edit_score_foreground = partial(EditScore, foreground=True)
 
 
-def _pool_frames(cases: Sequence[ScoredCase], output: OutputSpec) -> Integers:
+def _pool_frame_confusion(cases: Sequence[ScoredCase], output: OutputSpec) -> Integers:
     """Return the confusion matrix of all frames [K,K]."""
-    counts = stacked(cases, ("frame confusion", output.name), partial(_count_frames, output=output))
+    counts = stacked(cases, ("frame confusion", output.name), partial(_compute_frame_confusion, output=output))
     total: Integers = counts.reshape(-1, len(output.classes), len(output.classes)).sum(0, dtype=np.int64)
     return total
 
 
-def _share_right(counts: Integers) -> float:
+def _compute_accuracy(counts: Integers) -> float:
     total = counts.sum()
     return float(np.trace(counts) / total) if total else math.nan

@@ -1,7 +1,10 @@
-"""Scores of lesions: how many are found, and how often healthy tissue is marked.
+"""Lesion-level metrics: how many lesions are detected, and how often healthy tissue is marked.
 
-In each frame, predicted and drawn pieces are matched one to one as in picai_eval, which knows no time. A drawn lesion
-is found if it is matched in any frame. A predicted one is a false alarm if it overlaps none enough in any frame.
+In each frame, predicted and annotated connected components are matched one to one, as in picai_eval, which has no time
+axis. Components are then linked over time into tracks. An annotated lesion is detected if it is matched in any frame.
+A predicted one is a false alarm if it overlaps no annotated lesion enough in any frame.
+
+A *candidate* is a component of the score map. It is *marked* if it also appears in the predicted mask.
 """
 
 import math
@@ -24,30 +27,31 @@ from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames
 
-_LEAST_OVERLAP = 0.1
-"""The intersection over union from which two pieces match."""
+_MIN_IOU = 0.1
+"""The smallest intersection over union at which two components match."""
 
-_SPECK_PIXELS = 4
-_SPECK_SHARE = 1e-4
-"""A drawn piece is a speck if it has at most so many pixels, or this share of a picture that has a far larger piece."""
-
-
-_VERDICT = 3
-"""A row of `match_pieces` begins with so many numbers. Its cells follow, as 32 bits in each number."""
+_MAX_SPECK_PIXELS = 4
+_MAX_SPECK_FRACTION = 1e-4
+"""Tiny annotated components (specks) are ignored: those of at most `_MAX_SPECK_PIXELS`, and those below this fraction
+of the image that are also below 1 % of the largest component."""
 
 
-class _Matches(NamedTuple):
-    """What a frame adds to the scores.
+_NUM_MATCH_FIELDS = 3
+"""A row of `match_components` begins with this many fields. The component's grid cells follow, 32 in each number."""
+
+
+class _FrameMatches(NamedTuple):
+    """The matched components of one frame.
 
     Attributes:
-        maxima: those of the three maps of `_LesionRatio._read`.
-        drawn: the rows of `match_pieces` for the drawn pieces.
+        maxima: the maximum of each of the three maps of `_LesionRatio._read_maps`.
+        annotated: the rows of `match_components` for the annotated components.
         candidates: those for the candidates.
-        specks: how many drawn pieces are left out as specks.
+        specks: how many annotated components are ignored as too small.
     """
 
     maxima: Sequence[float]
-    drawn: Floats
+    annotated: Floats
     candidates: Floats
     specks: int
 
@@ -57,72 +61,84 @@ class _LesionRatio(Metric):
 
     thread_safe = True
 
-    def _match(self, frames: ScoredFrames) -> list[_Matches]:
-        """Match the pieces of each frame, once for all scores of lesions."""
-        places = range(len(frames.labelled))
-        return remembered(frames, "lesions", lambda: [match_pieces(*self._read(frames, place)) for place in places])
+    def _match(self, frames: ScoredFrames) -> list[_FrameMatches]:
+        """Match the components of each frame; the result is cached for all lesion metrics."""
+        indices = range(len(frames.labelled))
+        return remembered(
+            frames, "lesions", lambda: [match_components(*self._read_maps(frames, index)) for index in indices]
+        )
 
-    def _pack(self, frames: ScoredFrames, rows: Sequence[Floats]) -> dict[str, Tensor]:
-        """Return the time of each frame, and a column for its first piece, its second and so on, with that time.
+    def _pack_components(self, frames: ScoredFrames, rows: Sequence[Floats]) -> dict[str, Tensor]:
+        """Return the time of each frame, and one column for its first component, its second and so on, with that time.
 
-        There are only as many columns as some frame has pieces, so that healthy video needs little memory.
+        There are only as many columns as some frame has components, so that healthy video needs little memory.
         """
         times_s = find_seconds(frames.case, np.array(frames.indices or range(len(rows))))
         columns = np.full((max(map(len, rows)), len(rows), 1 + rows[0].shape[1]), np.nan)
-        for place, own in enumerate(rows):
-            columns[: len(own), place, 0] = times_s[place]
-            columns[: len(own), place, 1:] = own
-        pieces = {f"{self.name}/piece/{number}": torch.from_numpy(column) for number, column in enumerate(columns)}
-        return {f"{self.name}/times": torch.from_numpy(times_s), **pieces}
+        for index, frame_rows in enumerate(rows):
+            columns[: len(frame_rows), index, 0] = times_s[index]
+            columns[: len(frame_rows), index, 1:] = frame_rows
+        component_columns = {
+            f"{self.name}/piece/{component_index}": torch.from_numpy(column)
+            for component_index, column in enumerate(columns)
+        }
+        return {f"{self.name}/times": torch.from_numpy(times_s), **component_columns}
 
-    def _read(self, frames: ScoredFrames, place: int) -> tuple[Bools, Bools, Floats]:
-        """Return where lesions are drawn, where they are marked, and the score of all candidates, [H,W] each."""
+    def _read_maps(self, frames: ScoredFrames, index: int) -> tuple[Bools, Bools, Floats]:
+        """Return the annotated lesion mask, the predicted one, and the score map of all candidates, [H,W] each."""
         values = list_lesion_values(self.outputs[0])
-        mask = frames.mask_array[place]
+        mask = frames.mask_array[index]
         is_labelled = mask != UNLABELLED
-        is_marked = np.isin(frames.predicted_array[place], values) & is_labelled
+        is_marked = np.isin(frames.predicted_array[index], values) & is_labelled
         score: Array = is_marked.astype(np.float64)
         if frames.detections and self.outputs[0].lesions:
-            by_class, affine = frames.detections[frames.indices[place]]
+            by_class, affine = frames.detections[frames.indices[index]]
             score = (by_class[0] if len(by_class) == 1 else by_class[values].sum(0)).numpy()
             flags = cv2.WARP_INVERSE_MAP | cv2.INTER_NEAREST
             score = cv2.warpAffine(score, affine[:2], mask.shape[::-1], flags=flags)
         return np.isin(mask, values), is_marked, score * is_labelled
 
-    def _link(self, values: Mapping[str, Floats]) -> Floats:
-        """Return the verdicts of `match_pieces` [3,N], each as its highest value along a track."""
+    def _link_tracks(self, values: Mapping[str, Floats]) -> Floats:
+        """Link the components into N tracks; return the maximum of each match field along each track, [3,N]."""
         rows_by_time = defaultdict(list)
         for column in (values[name] for name in values if name.startswith(f"{self.name}/piece/")):
             for row in column[~np.isnan(column[:, 0])]:
                 rows_by_time[row[0]].append(row[1:])
         linker = Linker()
-        verdicts: dict[Track, Floats] = {}
+        fields_by_track: dict[Track, Floats] = {}
         for time_s in values.get(f"{self.name}/times", ()):
-            rows = np.reshape(rows_by_time.pop(time_s, []), (-1, _VERDICT + GRID**2 // 32))
-            cells = np.unpackbits(rows[:, _VERDICT:].astype(np.uint32).view(np.uint8), axis=1).view(bool)
+            rows = np.reshape(rows_by_time.pop(time_s, []), (-1, _NUM_MATCH_FIELDS + GRID**2 // 32))
+            cells = np.unpackbits(rows[:, _NUM_MATCH_FIELDS:].astype(np.uint32).view(np.uint8), axis=1).view(bool)
             for track, row in zip(linker.link(cells, time_s), rows, strict=True):
-                verdicts[track] = np.maximum(row[:_VERDICT], verdicts.get(track, 0))
-        return np.reshape(list(verdicts.values()), (-1, _VERDICT)).T
+                fields_by_track[track] = np.maximum(row[:_NUM_MATCH_FIELDS], fields_by_track.get(track, 0))
+        return np.reshape(list(fields_by_track.values()), (-1, _NUM_MATCH_FIELDS)).T
 
     def _tabulate(self, is_marked: Array, scores: Floats, total: float) -> dict[str, float | Floats]:
         count = float(is_marked.sum())
         curve = (scores[scores > 0, None] >= THRESHOLDS).sum(0)
-        parts: dict[str, float | Floats] = {"/count": count, "/total": float(total), self.CURVE: curve.astype(float)}
-        return {self.name: count / total if total else math.nan} | {self.name + part: parts[part] for part in parts}
+        return {
+            self.name: count / total if total else math.nan,
+            f"{self.name}/count": count,
+            f"{self.name}/total": float(total),
+            self.name + self.CURVE: curve.astype(float),
+        }
 
     def summarise(self, rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
         """Return the ratio over all cases together."""
-        known = [row for row in rows if row.get(f"{self.name}/total", 0) > 0]
-        count, total = (sum(row[f"{self.name}/{part}"] for row in known) for part in ("count", "total"))
+        scored_rows = [row for row in rows if row.get(f"{self.name}/total", 0) > 0]
+        count = sum(row[f"{self.name}/count"] for row in scored_rows)
+        total = sum(row[f"{self.name}/total"] for row in scored_rows)
         return {self.name: count / total if total else math.nan}
 
 
 class EmptyFramesMarked(_LesionRatio):
-    """Share of the frames without a drawn lesion in which one is marked."""
+    """Fraction of the frames without an annotated lesion in which one is predicted."""
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return whether a lesion is drawn, whether one is marked, and the highest score."""
-        return {f"{self.name}/maxima": torch.tensor([each.maxima for each in self._match(frames)], dtype=torch.float64)}
+        """Return whether a lesion is annotated, whether one is predicted, and the highest score."""
+        return {
+            f"{self.name}/maxima": torch.tensor([match.maxima for match in self._match(frames)], dtype=torch.float64)
+        }
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Count the empty frames."""
@@ -132,19 +148,22 @@ class EmptyFramesMarked(_LesionRatio):
 
 
 class LesionsFound(_LesionRatio):
-    """Share of the drawn lesions that are found."""
+    """Lesion-level sensitivity: the fraction of the annotated lesions that are detected."""
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return the drawn pieces, and the number of specks."""
+        """Return the annotated components, and the number of specks."""
         matches = self._match(frames)
-        specks = torch.tensor([each.specks for each in matches])
-        return self._pack(frames, [each.drawn for each in matches]) | {f"{self.name}/specks": specks}
+        specks = torch.tensor([match.specks for match in matches])
+        return self._pack_components(frames, [match.annotated for match in matches]) | {f"{self.name}/specks": specks}
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
-        """Count the drawn lesions."""
-        is_marked, scores, _ = self._link(values)
+        """Count the annotated lesions."""
+        is_marked, scores, _ = self._link_tracks(values)
         specks = float(np.sum(values.get(f"{self.name}/specks", 0)))
-        return self._tabulate(is_marked, scores, len(is_marked)) | ({SPECKS: specks} if specks else {})
+        row = self._tabulate(is_marked, scores, len(is_marked))
+        if specks:
+            row[SPECKS] = specks
+        return row
 
 
 class FalseLesions(_LesionRatio):
@@ -152,47 +171,57 @@ class FalseLesions(_LesionRatio):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the candidates, and the duration of each frame, which is 0 in a still and NaN without a frame rate."""
-        last = frames.case.frames - 1 if frames.case else 1
-        duration_s = float(np.ptp(find_seconds(frames.case, np.array([0, last])))) / max(1, last)
+        last_frame = frames.case.frames - 1 if frames.case else 1
+        duration_s = float(np.ptp(find_seconds(frames.case, np.array([0, last_frame])))) / max(1, last_frame)
         if frames.case and not frames.case.is_timed:
             duration_s = math.nan
         durations = {f"{self.name}/durations": torch.full(frames.labelled.shape, duration_s, dtype=torch.float64)}
-        return self._pack(frames, [each.candidates for each in self._match(frames)]) | durations
+        return self._pack_components(frames, [match.candidates for match in self._match(frames)]) | durations
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
-        """Count the predicted lesions that overlap no drawn one."""
-        is_marked, scores, overlaps = self._link(values)
-        times_s, durations_s = (values.get(f"{self.name}/{name}", np.zeros(1)) for name in ("times", "durations"))
+        """Count the predicted lesions that overlap no annotated one."""
+        is_marked, scores, overlaps = self._link_tracks(values)
+        times_s = values.get(f"{self.name}/times", np.zeros(1))
+        durations_s = values.get(f"{self.name}/durations", np.zeros(1))
         minutes = float(np.nan_to_num(np.ptp(times_s) + durations_s[0])) / 60
         return self._tabulate(is_marked[overlaps == 0], scores[overlaps == 0], minutes)
 
 
-def match_pieces(is_drawn: Bools, is_marked: Bools, score: Floats) -> _Matches:
-    """Return a row for each drawn piece of a frame, and one for each candidate.
+def match_components(is_annotated: Bools, is_marked: Bools, score: Floats) -> _FrameMatches:
+    """Match a frame's annotated components with its candidates, and return a row for each of both.
 
-    A candidate has whether it is marked, its score, whether it overlaps a drawn piece enough, and its cells. A drawn
-    piece has the first three of its match, or zeros, and its own cells. The candidates with the highest scores are
-    matched first, so the result holds at every threshold.
+    A candidate's row has three fields (whether it is marked, its score, whether it overlaps an annotated component
+    enough) and its grid cells. An annotated component's row has the three fields of its match, or zeros, and its own
+    cells. The candidates with the highest scores are matched first, so the result holds at every threshold.
     """
-    drawn, drawn_cells = find_pieces(is_drawn)
-    candidates, cells = find_pieces(score > 0, score < 0)
-    shape = len(drawn_cells) + 1, len(cells) + 1
-    shared = np.bincount((drawn * shape[1] + candidates).ravel(), minlength=math.prod(shape)).reshape(shape)
-    overlaps = shared[1:, 1:] / (shared.sum(1, keepdims=True) + shared.sum(0) - shared)[1:, 1:]
-    areas = shared[1:].sum(1)
-    is_speck = (areas <= _SPECK_PIXELS) | (areas < min(_SPECK_SHARE * drawn.size, 0.01 * areas.max(initial=0)))
-    is_enough = overlaps >= _LEAST_OVERLAP
-    pixels = (candidates == number for number in range(1, shape[1]))
-    verdicts = np.reshape([(is_marked[own].any(), score[own].max()) for own in pixels], (-1, 2))
-    verdicts = np.column_stack([verdicts, is_enough.any(0)])
-    ranks = np.unique(verdicts[:, 1], return_inverse=True)[1]
-    weights = is_enough[~is_speck] * (shape[0] * (ranks + 1) + overlaps[~is_speck])
+    true_labels, true_cells = find_pieces(is_annotated)
+    candidate_labels, candidate_cells = find_pieces(score > 0, score < 0)
+
+    # Pixel counts for each pair of an annotated component and a candidate. Index 0 is the background.
+    shape = (len(true_cells) + 1, len(candidate_cells) + 1)
+    pair_indices = (true_labels * shape[1] + candidate_labels).ravel()
+    intersections = np.bincount(pair_indices, minlength=math.prod(shape)).reshape(shape)
+    unions = intersections.sum(1, keepdims=True) + intersections.sum(0) - intersections
+    ious = intersections[1:, 1:] / unions[1:, 1:]
+    is_overlapping = ious >= _MIN_IOU
+
+    areas = intersections[1:].sum(1)
+    relative_limit = min(_MAX_SPECK_FRACTION * true_labels.size, 0.01 * areas.max(initial=0))
+    is_speck = (areas <= _MAX_SPECK_PIXELS) | (areas < relative_limit)
+
+    candidate_masks = (candidate_labels == label for label in range(1, shape[1]))
+    marks_and_scores = np.reshape([(is_marked[mask].any(), score[mask].max()) for mask in candidate_masks], (-1, 2))
+    candidate_fields = np.column_stack([marks_and_scores, is_overlapping.any(0)])
+
+    # The rank of the score dominates the weight of a pair, and the IoU only breaks ties.
+    score_ranks = np.unique(candidate_fields[:, 1], return_inverse=True)[1]
+    weights = is_overlapping[~is_speck] * (shape[0] * (score_ranks + 1) + ious[~is_speck])
     rows, columns = optimize.linear_sum_assignment(weights, maximize=True)
-    matched = np.zeros((len(weights), _VERDICT))
-    matched[rows] = verdicts[columns] * (weights[rows, columns, None] > 0)
-    return _Matches(
-        maxima=[float(each.max()) for each in (is_drawn, is_marked, score)],
-        drawn=np.hstack([matched, np.packbits(drawn_cells[~is_speck], axis=1).view(np.uint32)]),
-        candidates=np.hstack([verdicts, np.packbits(cells, axis=1).view(np.uint32)]),
+    matched_fields = np.zeros((len(weights), _NUM_MATCH_FIELDS))
+    matched_fields[rows] = candidate_fields[columns] * (weights[rows, columns, None] > 0)
+    return _FrameMatches(
+        maxima=[float(image.max()) for image in (is_annotated, is_marked, score)],
+        annotated=np.hstack([matched_fields, np.packbits(true_cells[~is_speck], axis=1).view(np.uint32)]),
+        candidates=np.hstack([candidate_fields, np.packbits(candidate_cells, axis=1).view(np.uint32)]),
         specks=int(is_speck.sum()),
     )

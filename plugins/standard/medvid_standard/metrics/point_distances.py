@@ -12,27 +12,31 @@ ENDS = ("_start", "_end")
 """Two points whose names differ only in these endings are the ends of a line."""
 
 
-def unit_of(case: ScoredCase) -> str:
+def get_distance_unit(case: ScoredCase) -> str:
     """Return ``mm`` if the size of a pixel is known, else ``pixels``."""
     return "pixels" if np.isnan(case.spacing).any() else "mm"
 
 
-def distances(output: OutputSpec, case: ScoredCase) -> Floats:
-    """Return the distance of each point from its true position [T,K], see `unit_of`; NaN if unknown."""
+def compute_point_distances(output: OutputSpec, case: ScoredCase) -> Floats:
+    """Return the distance of each point from its true position [T,K], see `get_distance_unit`; NaN if unknown."""
     predicted = case.predicted[output.name]
     true = case.true_frames.get(output.name, np.full(predicted.shape, math.nan))
-    return _norm(predicted - true, case)
+    return _measure_vectors(predicted - true, case)
 
 
 def lengths(output: OutputSpec, case: ScoredCase, points: Floats) -> dict[str, Floats]:
-    """Return the length [T] of each line (see `ENDS`) among points [T,K,2] of a case, see `unit_of`."""
+    """Return the length [T] of each line (see `ENDS`) among points [T,K,2] of a case, see `get_distance_unit`."""
     start, end = ENDS
-    place = dict(zip(output.classes, points.swapaxes(0, 1), strict=True))
-    lines = [name.removesuffix(start) for name in place if name.endswith(start)]
-    return {line: _norm(place[line + end] - place[line + start], case) for line in lines if line + end in place}
+    positions = dict(zip(output.classes, points.swapaxes(0, 1), strict=True))
+    lines = [name.removesuffix(start) for name in positions if name.endswith(start)]
+    return {
+        line: _measure_vectors(positions[line + end] - positions[line + start], case)
+        for line in lines
+        if line + end in positions
+    }
 
 
-def _norm(vectors: Floats, case: ScoredCase) -> Floats:
-    size = np.array(case.spacing[::-1]) if unit_of(case) == "mm" else np.ones(2)
-    found: Floats = np.hypot(*np.moveaxis(vectors * size, -1, 0))
-    return found
+def _measure_vectors(vectors: Floats, case: ScoredCase) -> Floats:
+    pixel_size = np.array(case.spacing[::-1]) if get_distance_unit(case) == "mm" else np.ones(2)
+    norms: Floats = np.hypot(*np.moveaxis(vectors * pixel_size, -1, 0))
+    return norms

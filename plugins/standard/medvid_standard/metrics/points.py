@@ -1,4 +1,4 @@
-"""Metrics of points: how far they are from where they should be, and how wrong the lines between them are."""
+"""Landmark metrics: the distance between predicted and true points, and the length error of lines between points."""
 
 import math
 from collections.abc import Sequence
@@ -10,8 +10,8 @@ from medvid.evaluation.gather import remembered
 from medvid_core.arrays import Floats
 from medvid_core.metrics import CaseMetric, ScoredCase, mean
 from medvid_core.specs import OutputSpec
-from medvid_standard.metrics.base import OutputMetric, Parts
-from medvid_standard.metrics.point_distances import distances, lengths, unit_of
+from medvid_standard.metrics.base import MetricValues, OutputMetric
+from medvid_standard.metrics.point_distances import compute_point_distances, get_distance_unit, lengths
 
 
 class PointError(CaseMetric):
@@ -27,34 +27,37 @@ class PointError(CaseMetric):
         for output in self.outputs:
             if output.name not in case.true_frames:
                 continue
-            found = distances(output, case)
-            value = mean(found.ravel())
-            row |= {self.column(output): value, self.column(output, unit_of(case)): value}
+            errors = compute_point_distances(output, case)
+            value = mean(errors.ravel())
+            row |= {self.column(output): value, self.column(output, get_distance_unit(case)): value}
             if len(output.classes) > 1:
                 row |= {
-                    self.column(output, name): mean(each) for name, each in zip(output.classes, found.T, strict=True)
+                    self.column(output, name): mean(point_errors)
+                    for name, point_errors in zip(output.classes, errors.T, strict=True)
                 }
         return row
 
     def summarise(self, cases: Sequence[ScoredCase]) -> dict[str, float]:
         """Return the mean over cases."""
-        return super().summarise(_of_one_unit(cases)) or {self.column(output): mean([]) for output in self.outputs}
+        return super().summarise(_select_cases_of_one_unit(cases)) or {
+            self.column(output): mean([]) for output in self.outputs
+        }
 
 
 class MedianPointError(OutputMetric):
     """The median distance of the points of all videos, which a few gross errors do not change."""
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the median, in the unit of `PointError`."""
         pooled = _pool_distances(cases, output)
         return {"": float(np.median(pooled)) if len(pooled) else math.nan}
 
 
 class PCK(OutputMetric):
-    """The share of points within 5 mm or pixels of their true place; parts ``within-2`` and ``within-10``."""
+    """Percentage of correct keypoints, as a fraction: within 5 mm or pixels; parts ``within-2`` and ``within-10``."""
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
-        """Return the share for each distance."""
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
+        """Return the fraction for each distance."""
         pooled = _pool_distances(cases, output)
         return {
             part: mean((pooled <= limit).astype(float)) for part, limit in (("", 5), ("within-2", 2), ("within-10", 10))
@@ -63,11 +66,13 @@ class PCK(OutputMetric):
 
 def _pool_distances(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
     def measure(case: ScoredCase) -> Floats:
-        found = distances(output, case)
-        return found[~np.isnan(found)]
+        errors = compute_point_distances(output, case)
+        return errors[~np.isnan(errors)]
 
     key = ("known distances", output.name)
-    return np.concatenate([[], *(remembered(case, key, partial(measure, case)) for case in _of_one_unit(cases))])
+    return np.concatenate(
+        [[], *(remembered(case, key, partial(measure, case)) for case in _select_cases_of_one_unit(cases))]
+    )
 
 
 class LengthError(CaseMetric):
@@ -82,16 +87,19 @@ class LengthError(CaseMetric):
         for output in self.outputs:
             if output.name not in case.true_frames:
                 continue
-            predicted, true = (lengths(output, case, each[output.name]) for each in (case.predicted, case.true_frames))
-            if errors := {self.column(output, line): mean(abs(predicted[line] - true[line])) for line in true}:
+            predicted = lengths(output, case, case.predicted[output.name])
+            true = lengths(output, case, case.true_frames[output.name])
+            errors = {self.column(output, line): mean(abs(predicted[line] - true[line])) for line in true}
+            if errors:
                 value = mean(list(errors.values()))
-                row |= {self.column(output): value, self.column(output, unit_of(case)): value, **errors}
+                row |= {self.column(output): value, self.column(output, get_distance_unit(case)): value, **errors}
         return row
 
     def summarise(self, cases: Sequence[ScoredCase]) -> dict[str, float]:
         """Return the mean over cases."""
-        return super().summarise(_of_one_unit(cases))
+        return super().summarise(_select_cases_of_one_unit(cases))
 
 
-def _of_one_unit(cases: Sequence[ScoredCase]) -> Sequence[ScoredCase]:
-    return [case for case in cases if unit_of(case) == "mm"] or cases
+def _select_cases_of_one_unit(cases: Sequence[ScoredCase]) -> Sequence[ScoredCase]:
+    """Return the cases in mm if there are any, and otherwise all cases, which are then in pixels."""
+    return [case for case in cases if get_distance_unit(case) == "mm"] or cases

@@ -1,8 +1,8 @@
-"""Similarity between a soft map and a mask: structure, alignment, weighted F, and the error of the stretched map.
+"""Salient object detection metrics of a soft map against a mask: S-measure, E-measure, weighted F-measure and MAE.
 
-Each picture of a prediction is first stretched to 0..1 (`medvid_standard.metrics.thresholds.stretched`), as is usual
-for these measures; unlabelled pixels count as correctly predicted background. Formulas follow the cited papers and,
-where these leave a choice, the code of their authors and PySODMetrics.
+Each predicted frame ``p`` is first *stretched*: min-max normalised to 0..1, as is usual for these measures
+(`medvid_standard.metrics.thresholds.min_max_normalise`). Unlabelled pixels count as correctly predicted background.
+Formulas follow the cited papers and, where these leave a choice, the code of their authors and PySODMetrics.
 """
 
 from collections.abc import Callable, Mapping
@@ -18,7 +18,7 @@ from medvid.evaluation.gather import remembered
 from medvid_core.arrays import Floats
 from medvid_core.metrics import Metric, ScoredFrames
 from medvid_core.specs import OutputSpec
-from medvid_standard.metrics.thresholds import of_classes, stretched
+from medvid_standard.metrics.thresholds import get_foreground_maps, min_max_normalise
 
 LEVELS = 256
 _EPS = float(np.spacing(1))
@@ -30,42 +30,44 @@ def structure_measure(p: Floats, annotated: Floats) -> float:
     Half of it is the homogeneity of foreground and background, half the similarity of the four quarters around the
     centroid. If nothing is annotated it is 1 - mean p, if everything is, mean p.
     """
-    share = annotated.mean()
-    if share in (0, 1):
-        return float(1 - p.mean() if share == 0 else p.mean())
+    foreground_fraction = annotated.mean()
+    if foreground_fraction in (0, 1):
+        return float(1 - p.mean() if foreground_fraction == 0 else p.mean())
     inside = annotated > 0
-    of_objects = share * _object(p[inside]) + (1 - share) * _object(1 - p[~inside])
-    return max(0.0, float(0.5 * of_objects + 0.5 * _quarters(p, annotated)))
+    object_score = foreground_fraction * _score_object(p[inside]) + (1 - foreground_fraction) * _score_object(
+        1 - p[~inside]
+    )
+    return max(0.0, float(0.5 * object_score + 0.5 * _score_quadrants(p, annotated)))
 
 
-def _object(values: Floats) -> float:
-    """How confidently and evenly a region [N] is 1: 2 m / (m² + 1 + σ)."""
+def _score_object(values: Floats) -> float:
+    """Return how confidently and evenly a region [N] is 1: 2 m / (m² + 1 + σ)."""
     spread = values.std(ddof=1) if len(values) > 1 else 0.0
     return float(2 * values.mean() / (values.mean() ** 2 + 1 + spread + _EPS))
 
 
-def _quarters(p: Floats, annotated: Floats) -> float:
-    """Structural similarity of the four quarters around the centroid of the annotation, weighted by area."""
+def _score_quadrants(p: Floats, annotated: Floats) -> float:
+    """Return the structural similarity of the four quadrants around the annotation's centroid, weighted by area."""
     row, column = np.round(np.argwhere(annotated > 0).mean(0)).astype(int) + 1
     total = 0.0
     for rows in (slice(None, row), slice(row, None)):
         for columns in (slice(None, column), slice(column, None)):
-            part = p[rows, columns]
+            predicted = p[rows, columns]
             true = annotated[rows, columns]
-            if part.size:
-                total += part.size / p.size * _similarity(part, true)
+            if predicted.size:
+                total += predicted.size / p.size * _compute_ssim(predicted, true)
     return total
 
 
-def _similarity(x: Floats, y: Floats) -> float:
-    mx = x.mean()
-    my = y.mean()
+def _compute_ssim(x: Floats, y: Floats) -> float:
+    mean_x = x.mean()
+    mean_y = y.mean()
     n = max(1, x.size - 1)
-    sx = ((x - mx) ** 2).sum() / n
-    sy = ((y - my) ** 2).sum() / n
-    sxy = ((x - mx) * (y - my)).sum() / n
-    alpha = 4 * mx * my * sxy
-    beta = (mx**2 + my**2) * (sx + sy)
+    variance_x = ((x - mean_x) ** 2).sum() / n
+    variance_y = ((y - mean_y) ** 2).sum() / n
+    covariance = ((x - mean_x) * (y - mean_y)).sum() / n
+    alpha = 4 * mean_x * mean_y * covariance
+    beta = (mean_x**2 + mean_y**2) * (variance_x + variance_y)
     if alpha != 0:
         return float(alpha / (beta + _EPS))
     return 1.0 if beta == 0 else 0.0
@@ -75,27 +77,27 @@ def alignment_curve(p: Floats, annotated: Floats) -> Floats:
     """Return the E-measure of a map [H,W] cut at each of 256 levels, from the highest to the lowest.
 
     (Fan et al., IJCAI 2018.) Divided by the number of pixels minus one, as in their code: a perfect map of N pixels
-    reaches N / (N - 1). If nothing is annotated it is the share predicted as background, if everything is, the share
-    predicted as foreground.
+    reaches N / (N - 1). If nothing is annotated it is the fraction predicted as background, and if everything is, the
+    fraction predicted as foreground.
     """
     levels = np.floor(255 * p).astype(int)
     inside = annotated > 0
     tp, fp = (
-        np.bincount(levels[chosen], minlength=LEVELS)[::-1].cumsum().astype(np.float64) for chosen in (inside, ~inside)
+        np.bincount(levels[region], minlength=LEVELS)[::-1].cumsum().astype(np.float64) for region in (inside, ~inside)
     )
-    return _alignment(tp, fp, inside)
+    return _compute_e_measure(tp, fp, inside)
 
 
 def adaptive_alignment(p: Floats, annotated: Floats) -> float:
     """Return the E-measure of a map [H,W] cut at twice its mean, at most 1."""
-    chosen = p >= min(1.0, 2 * p.mean())
+    is_predicted = p >= min(1.0, 2 * p.mean())
     inside = annotated > 0
-    tp, fp = (np.array([float((chosen & where).sum())]) for where in (inside, ~inside))
-    return float(_alignment(tp, fp, inside)[0])
+    tp, fp = (np.array([float((is_predicted & region).sum())]) for region in (inside, ~inside))
+    return float(_compute_e_measure(tp, fp, inside)[0])
 
 
-def _alignment(tp: Floats, fp: Floats, inside: np.ndarray) -> Floats:
-    """E-measure from the numbers of predicted pixels inside and outside the annotation, [N]."""
+def _compute_e_measure(tp: Floats, fp: Floats, inside: np.ndarray) -> Floats:
+    """Return the E-measure from the numbers of predicted pixels inside and outside the annotation, [N]."""
     size = float(inside.size)
     true = float(inside.sum())
     if true in (0, size):
@@ -105,16 +107,16 @@ def _alignment(tp: Floats, fp: Floats, inside: np.ndarray) -> Floats:
     predicted = (tp + fp) / size
     annotated = true / size
     total = np.zeros_like(tp)
-    for count, (one, other) in zip(counts, ((1, 1), (1, 0), (0, 1), (0, 0)), strict=True):
-        x = one - predicted
-        y = other - annotated
+    for count, (predicted_value, true_value) in zip(counts, ((1, 1), (1, 0), (0, 1), (0, 0)), strict=True):
+        x = predicted_value - predicted
+        y = true_value - annotated
         total += count * (2 * x * y / (x**2 + y**2 + _EPS) + 1) ** 2 / 4
     return np.asarray(total / (size - 1 + _EPS))
 
 
 @cache
-def _gaussian() -> Floats:
-    """7x7, sigma 5, adding up to 1."""
+def _make_gaussian_kernel() -> Floats:
+    """Return a 7x7 Gaussian kernel with sigma 5, which adds up to 1."""
     offsets = np.arange(-3, 4)
     kernel = np.exp(-(offsets[:, None] ** 2 + offsets**2) / 50)
     return np.asarray(kernel / kernel.sum())
@@ -130,12 +132,12 @@ def weighted_f(p: Floats, annotated: Floats) -> float:
         return float("nan")
     distance, nearest = ndimage.distance_transform_edt(~inside, return_indices=True)
     error = np.abs(p - annotated)
-    smoothed = ndimage.convolve(error[tuple(nearest)], _gaussian(), mode="constant")
-    least = np.where(inside & (smoothed < error), smoothed, error)
-    weighed = least * np.where(inside, 1.0, 2 - np.exp(np.log(0.5) / 5 * distance))
-    found = inside.sum() - weighed[inside].sum()
-    recall = 1 - weighed[inside].mean()
-    precision = found / (found + weighed[~inside].sum() + _EPS)
+    smoothed = ndimage.convolve(error[tuple(nearest)], _make_gaussian_kernel(), mode="constant")
+    dependent_error = np.where(inside & (smoothed < error), smoothed, error)
+    weighted_error = dependent_error * np.where(inside, 1.0, 2 - np.exp(np.log(0.5) / 5 * distance))
+    weighted_tp = inside.sum() - weighted_error[inside].sum()
+    recall = 1 - weighted_error[inside].mean()
+    precision = weighted_tp / (weighted_tp + weighted_error[~inside].sum() + _EPS)
     return float(2 * recall * precision / (recall + precision + _EPS))
 
 
@@ -147,16 +149,16 @@ def stretched_error(p: Floats, annotated: Floats) -> float:
 Measure = Callable[[Floats, Floats], "float | Floats"]
 
 
-def _each(frames: ScoredFrames, measure: Measure) -> Tensor:
+def _measure_frames(frames: ScoredFrames, measure: Measure) -> Tensor:
     """Measure every frame and class, [T,classes,...]."""
-    maps = remembered(frames, "stretched", partial(stretched, frames)).cpu().numpy()
-    annotated = of_classes(frames)[1].cpu().numpy().astype(np.float64)
+    maps = remembered(frames, "stretched", partial(min_max_normalise, frames)).cpu().numpy()
+    annotated = get_foreground_maps(frames)[1].cpu().numpy().astype(np.float64)
     values = [[measure(*pair) for pair in zip(*frame, strict=True)] for frame in zip(maps, annotated, strict=True)]
     return torch.from_numpy(np.array(values, np.float64))
 
 
 class OfStretchedMap(Metric):
-    """A number for each stretched map."""
+    """A metric that applies a function to each min-max normalised map and its mask."""
 
     def __init__(self, measure: Measure, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__(outputs)
@@ -164,7 +166,7 @@ class OfStretchedMap(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the value of each frame."""
-        return with_classes(self.name, _each(frames, self.measure), self.outputs, frames.case)
+        return with_classes(self.name, _measure_frames(frames, self.measure), self.outputs, frames.case)
 
 
 class BestAlignment(BestOfCurve):
@@ -172,7 +174,7 @@ class BestAlignment(BestOfCurve):
 
     def curve(self, frames: ScoredFrames) -> Tensor:
         """Return the E-measure at each level."""
-        return _each(frames, alignment_curve)
+        return _measure_frames(frames, alignment_curve)
 
 
 def mean_alignment(p: Floats, annotated: Floats) -> float:

@@ -90,15 +90,15 @@ class WherePresent(Overlap):
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the mean over the frames with a class, then over classes."""
-        return self._over_classes({name: mean(column) for name, column in values.items()})
+        return self._average_over_classes({name: mean(column) for name, column in values.items()})
 
     def summarise(self, rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
         """Return the mean over the cases with a class, then over classes."""
-        return self._over_classes(super().summarise(rows))
+        return self._average_over_classes(super().summarise(rows))
 
-    def _over_classes(self, found: dict[str, float]) -> dict[str, float]:
-        parts = [value for name, value in found.items() if name != self.name]
-        return {**found, self.name: mean(parts)} if parts else found
+    def _average_over_classes(self, columns: dict[str, float]) -> dict[str, float]:
+        class_values = [value for name, value in columns.items() if name != self.name]
+        return {**columns, self.name: mean(class_values)} if class_values else columns
 
 
 build_dice = partial(Overlap, dice)
@@ -121,9 +121,10 @@ class MeanAbsoluteError(Metric):
         maps, mask = frames.get_tensors()
         maps = maps.detach() if maps.dtype == torch.float64 else maps.detach().float()
         valid = mask != UNLABELLED
-        sums = [
-            (mask == number).to(maps.dtype).sub_(probabilities).abs_().mul_(valid).sum(2).sum(1, dtype=torch.float64)
-            for number, probabilities in zip(frames.foreground, maps.unbind(1)[-len(frames.foreground) :], strict=True)
-        ]
+        foreground_maps = maps.unbind(1)[-len(frames.foreground) :]
+        sums = []
+        for label, probabilities in zip(frames.foreground, foreground_maps, strict=True):
+            pixel_errors = (mask == label).to(maps.dtype).sub_(probabilities).abs_().mul_(valid)  # in place, for speed
+            sums.append(pixel_errors.sum(2).sum(1, dtype=torch.float64))
         errors = torch.stack(sums, 1) / valid.sum((1, 2)).clamp(min=1)[:, None]
         return with_classes(self.name, errors.to(frames.labelled.device), self.outputs, frames.case)

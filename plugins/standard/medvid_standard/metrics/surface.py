@@ -1,11 +1,11 @@
-"""How far predicted and annotated outlines lie apart, per frame and foreground class.
+"""Surface distances (Hausdorff, HD95, ASD, ASSD) between predicted and annotated outlines, per frame and class.
 
 Outlines are defined as in MONAI: the pixels of a mask that are removed by erosion with a cross, including those at the
-edge of the picture. The distance of an outline pixel is that to the nearest pixel of the other outline, from centre to
+edge of the image. The distance of an outline pixel is that to the nearest pixel of the other outline, from centre to
 centre.
 
 Conventions. Class 0 is the background and is not scored; predictions at unlabelled pixels (255) count as none. If only
-one of prediction and annotation is empty, the distance is the picture's diagonal, as in BraTS. If both are, the value
+one of prediction and annotation is empty, the distance is the image's diagonal, as in BraTS. If both are, the value
 is NaN and counted in the part ``undefined``.
 
 A value is in mm if the spacing of the case is known, else in pixels of the scored size.
@@ -39,31 +39,36 @@ def surface_distances(predicted: Bools, annotated: Bools, spacing: tuple[float, 
         annotated: the other.
         spacing: size of a pixel (row, column), in the unit of the distances.
     """
-    one, other = (list_rim(mask).astype(np.float64) * spacing for mask in (predicted, annotated))
-    return _to_nearest(one, other), _to_nearest(other, one)
+    predicted_outline = list_rim(predicted).astype(np.float64) * spacing
+    annotated_outline = list_rim(annotated).astype(np.float64) * spacing
+    return _measure_nearest_distances(predicted_outline, annotated_outline), _measure_nearest_distances(
+        annotated_outline, predicted_outline
+    )
 
 
-def _to_nearest(points: Floats, others: Floats) -> Floats:
+def _measure_nearest_distances(points: Floats, others: Floats) -> Floats:
     """Return the distance from each point to the nearest of the others, rounded to float32 as in MONAI."""
     distances = spatial.KDTree(others, leafsize=32).query(points)[0]
     return np.asarray(distances.astype(np.float32), np.float64)
 
 
-def _of_frames(frames: ScoredFrames) -> list[list[Distances | None]]:
+def _measure_frames(frames: ScoredFrames) -> list[list[Distances | None]]:
     """Return the distances of every frame and foreground class; None if both masks are empty."""
     spacing = frames.spacing or (1.0, 1.0)
     valid = frames.valid.numpy()
     diagonal = np.hypot(*np.multiply(valid.shape[1:], spacing))[None]
-    found: list[list[Distances | None]] = [[] for _ in valid]
-    for number in frames.foreground:
-        predicted = (frames.predicted_array == number) & valid
-        annotated = frames.mask_array == number
-        for row, one, other in zip(found, predicted, annotated, strict=True):
-            if one.any() and other.any():
-                row.append(surface_distances(one, other, spacing))
+    rows: list[list[Distances | None]] = [[] for _ in valid]
+    for label in frames.foreground:
+        predicted = (frames.predicted_array == label) & valid
+        annotated = frames.mask_array == label
+        for row, predicted_mask, annotated_mask in zip(rows, predicted, annotated, strict=True):
+            if predicted_mask.any() and annotated_mask.any():
+                row.append(surface_distances(predicted_mask, annotated_mask, spacing))
+            elif predicted_mask.any() or annotated_mask.any():
+                row.append((diagonal, diagonal))
             else:
-                row.append((diagonal, diagonal) if one.any() or other.any() else None)
-    return found
+                row.append(None)
+    return rows
 
 
 class SurfaceDistance(ClassDistance):
@@ -75,9 +80,9 @@ class SurfaceDistance(ClassDistance):
 
     def measure(self, frames: ScoredFrames) -> Tensor:
         """Return the distance for each frame and foreground class; NaN if both masks are empty."""
-        distances = remembered(frames, "surface distances", lambda: _of_frames(frames))
+        distances = remembered(frames, "surface distances", lambda: _measure_frames(frames))
         return torch.tensor(
-            [[math.nan if each is None else self.distance(*each) for each in row] for row in distances],
+            [[math.nan if pair is None else self.distance(*pair) for pair in row] for row in distances],
             dtype=torch.float64,
         )
 

@@ -1,4 +1,4 @@
-"""How smoothly the predicted left ventricle changes from frame to frame, whether annotated or not."""
+"""Temporal consistency: how smoothly the predicted left ventricle changes over all frames, annotated or not."""
 
 from collections.abc import Mapping
 
@@ -11,21 +11,23 @@ from medvid_core.arrays import Floats
 from medvid_core.metrics import Metric, ScoredFrames, mean
 from medvid_core.specs import OutputSpec
 
-LARGEST = 0.016
+INCONSISTENCY_THRESHOLD = 0.016
 """A larger d_t counts as an inconsistency: the threshold of Painchaud et al. for the area of the left ventricle."""
 
-_RANGE_OF_CAMUS = 2.2
-"""Their areas are scaled by the range in all of CAMUS, which is so many times a patient's largest area."""
+_CAMUS_AREA_RANGE = 2.2
+"""Painchaud et al. scale areas by their range in all of CAMUS, which is this many times a patient's largest area."""
 
 
 class TemporalConsistency(Metric):
     """Mean d_t of the area of the predicted left ventricle; lower is smoother (Painchaud et al., IEEE TMI 2022).
 
     d_t = \\|a_t - (a_(t-1) + a_(t+1)) / 2\\|, 0 in the first and the last frame, where a is the number of its pixels,
-    scaled so that the minimum in the video is 0 and the maximum 1. Part ``inconsistent``: share of the frames with d_t
-    above `LARGEST` on the scale of that threshold. It ignores the annotation: a prediction that never changes is
-    perfectly smooth. NaN for videos with fewer than three frames, or without a ventricle in any frame. Cases without
-    any annotated frame are not included in summaries.
+    scaled so that the minimum in the video is 0 and the maximum 1. Part ``inconsistent``: fraction of frames with d_t
+    above `INCONSISTENCY_THRESHOLD` on the scale of that threshold.
+
+    The metric ignores the annotation: a prediction that never changes is perfectly smooth. It is NaN for videos with
+    fewer than three frames, or without a ventricle in any frame. Cases without any annotated frame are not included in
+    summaries.
     """
 
     every_frame = True
@@ -37,25 +39,25 @@ class TemporalConsistency(Metric):
             ConfigError: no class has such a name.
         """
         super().__init__(outputs)
-        self.number = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
+        self.lv_label = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the area of each frame in pixels, [T]."""
-        return {self.name: torch.tensor([np.count_nonzero(each == self.number) for each in frames.predicted_array])}
+        return {self.name: torch.tensor([np.count_nonzero(mask == self.lv_label) for mask in frames.predicted_array])}
 
     def per_case(self, values: Mapping[str, Floats]) -> dict[str, float]:
-        """Return the mean of d_t, and the share of inconsistent frames."""
+        """Return the mean of d_t, and the fraction of inconsistent frames."""
         areas = values[self.name]
-        steps = inconsistency(areas)
-        is_large = steps * np.ptp(areas) > LARGEST * _RANGE_OF_CAMUS * areas.max()
-        return {self.name: mean(steps), f"{self.name}/inconsistent": mean(is_large.astype(np.float64))}
+        deviations = compute_inconsistency(areas)
+        is_large = deviations * np.ptp(areas) > INCONSISTENCY_THRESHOLD * _CAMUS_AREA_RANGE * areas.max()
+        return {self.name: mean(deviations), f"{self.name}/inconsistent": mean(is_large.astype(np.float64))}
 
 
-def inconsistency(areas: Floats) -> Floats:
+def compute_inconsistency(areas: Floats) -> Floats:
     """Return d_t of areas [T], [T]; empty if it is undefined."""
     if len(areas) < 3 or areas.max() == 0:
         return np.empty(0)
     scaled = (areas - areas.min()) / max(np.ptp(areas), 1)
-    steps = np.zeros(len(areas))
-    steps[1:-1] = np.abs(scaled[1:-1] - (scaled[:-2] + scaled[2:]) / 2)
-    return steps
+    deviations = np.zeros(len(areas))
+    deviations[1:-1] = np.abs(scaled[1:-1] - (scaled[:-2] + scaled[2:]) / 2)
+    return deviations

@@ -15,23 +15,23 @@ from medvid.evaluation.gather import remembered
 from medvid_core.metrics import ScoredFrames
 from medvid_standard.metrics.segmentation import Overlap, dice, jaccard, precision, recall, specificity
 
-THRESHOLDS = 256
+NUM_THRESHOLDS = 256
 
 
-def of_classes(frames: ScoredFrames) -> tuple[Tensor, Tensor]:
+def get_foreground_maps(frames: ScoredFrames) -> tuple[Tensor, Tensor]:
     """Return the probability of each foreground class, and its annotation (bool), both [T,classes,H,W]."""
     first = 0 if frames.probabilities.shape[1] == 1 else 1
-    annotated = np.stack([frames.mask_array == number for number in frames.foreground], 1)
+    annotated = np.stack([frames.mask_array == label for label in frames.foreground], 1)
     return frames.probabilities[:, first:], torch.from_numpy(annotated).to(frames.probabilities.device)
 
 
-def stretched(frames: ScoredFrames) -> Tensor:
-    """Return the probabilities of the foreground classes [T,classes,H,W], each picture stretched to 0..1.
+def min_max_normalise(frames: ScoredFrames) -> Tensor:
+    """Return the foreground probabilities [T,classes,H,W], with each frame min-max normalised (stretched) to 0..1.
 
     Minimum and maximum are taken over annotated pixels; if they are equal, nothing is changed. Unlabelled pixels become
     0.
     """
-    p = of_classes(frames)[0].double()
+    p = get_foreground_maps(frames)[0].double()
     valid = frames.valid[:, None]
     low = torch.where(valid, p, torch.inf).amin((2, 3), keepdim=True)
     high = torch.where(valid, p, -torch.inf).amax((2, 3), keepdim=True)
@@ -39,7 +39,7 @@ def stretched(frames: ScoredFrames) -> Tensor:
     return torch.where(varies, (p - low) / torch.where(varies, high - low, 1), p) * valid
 
 
-def confusion_above(
+def count_confusion_at_thresholds(
     p: Tensor, annotated: Tensor, valid: Tensor, thresholds: Tensor, at_least: bool = False
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     """Return TP, FP, FN and TN at every threshold, each double [T,classes,N].
@@ -51,31 +51,36 @@ def confusion_above(
         thresholds: rising, [N].
         at_least: p >= threshold is foreground; otherwise p > threshold.
     """
-    frames, classes = p.shape[:2]
-    below = torch.searchsorted(thresholds.to(p), p.contiguous(), right=at_least)  # thresholds that a pixel passes
-    bins = len(thresholds) + 1
-    picture = torch.arange(frames * classes, device=p.device).view(frames, classes, 1, 1)
-    kept = valid[:, None].expand_as(annotated)
-    places = ((picture * 2 + annotated) * bins + below)[kept]
-    histogram = torch.bincount(places, minlength=frames * classes * 2 * bins).view(frames, classes, 2, bins).double()
-    passed = histogram.flip(3).cumsum(3).flip(3)  # pixels that pass at least this many
-    everything = passed[..., :1]
+    num_frames, num_classes = p.shape[:2]
+    # Each pixel's bin is the number of thresholds that it passes.
+    pixel_bins = torch.searchsorted(thresholds.to(p), p.contiguous(), right=at_least)
+    num_bins = len(thresholds) + 1
+    # A single bincount gives a histogram for every frame, class and true value (0 or 1).
+    map_indices = torch.arange(num_frames * num_classes, device=p.device).view(num_frames, num_classes, 1, 1)
+    is_valid = valid[:, None].expand_as(annotated)
+    flat_indices = ((map_indices * 2 + annotated) * num_bins + pixel_bins)[is_valid]
+    histogram = torch.bincount(flat_indices, minlength=num_frames * num_classes * 2 * num_bins)
+    histogram = histogram.view(num_frames, num_classes, 2, num_bins).double()
+    passed = histogram.flip(3).cumsum(3).flip(3)  # pixels that pass at least this many thresholds
+    totals = passed[..., :1]
     fp, tp = passed[..., 1:].unbind(2)
-    tn, fn = (everything - passed[..., 1:]).unbind(2)
+    tn, fn = (totals - passed[..., 1:]).unbind(2)
     return tp, fp, fn, tn
 
 
 def _mean_confusion(frames: ScoredFrames) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """As in Vivim's evaluation: p > t, t from 0 to 1 in float32."""
-    thresholds = torch.linspace(1, 0, THRESHOLDS).flip(0)
-    p, annotated = of_classes(frames)
-    return confusion_above(p, annotated, frames.valid, thresholds)
+    """Return the counts as in Vivim's evaluation: p > t, t from 0 to 1 in float32."""
+    thresholds = torch.linspace(1, 0, NUM_THRESHOLDS).flip(0)
+    p, annotated = get_foreground_maps(frames)
+    return count_confusion_at_thresholds(p, annotated, frames.valid, thresholds)
 
 
 def _max_confusion(frames: ScoredFrames) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """As in the polyp protocol: stretched predictions, p >= t."""
-    thresholds = torch.from_numpy(np.linspace(1, 0, THRESHOLDS)[::-1].copy())
-    return confusion_above(stretched(frames), of_classes(frames)[1], frames.valid, thresholds, at_least=True)
+    """Return the counts as in the polyp protocol: min-max normalised predictions, p >= t."""
+    thresholds = torch.from_numpy(np.linspace(1, 0, NUM_THRESHOLDS)[::-1].copy())
+    return count_confusion_at_thresholds(
+        min_max_normalise(frames), get_foreground_maps(frames)[1], frames.valid, thresholds, at_least=True
+    )
 
 
 class MeanOverThresholds(Overlap):

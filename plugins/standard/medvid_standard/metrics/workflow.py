@@ -1,4 +1,4 @@
-"""Scores of a recording's phases: their overlap and their durations.
+"""Surgical workflow metrics: the overlap and the duration of a recording's phases.
 
 Each video is scored alone, without relaxed boundaries. A phase that its annotation lacks has no value there, even if it
 is predicted, as in the evaluation script of Cholec80. A video's score is the mean over its phases, and the result is
@@ -18,7 +18,7 @@ from medvid.prediction.segments import FrameClock
 from medvid_core.arrays import Floats
 from medvid_core.metrics import ScoredCase, confusion, mean
 from medvid_core.specs import OutputSpec
-from medvid_standard.metrics.base import OutputMetric, Parts
+from medvid_standard.metrics.base import MetricValues, OutputMetric
 
 
 class VideoMetric(OutputMetric):
@@ -30,7 +30,7 @@ class VideoMetric(OutputMetric):
         """Return the value of each class in a video [K]; NaN where undefined."""
         raise NotImplementedError
 
-    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> Parts:
+    def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the means over videos."""
 
         def score_video(case: ScoredCase) -> list[float]:
@@ -56,11 +56,15 @@ class PhaseOverlap(VideoMetric):
     def score_classes(self, case: ScoredCase, output: OutputSpec) -> Floats:
         """Return the value of each phase."""
         counts = confusion(*known_frames(case, output), len(output.classes))
-        right = counts.diagonal()
+        true_positives = counts.diagonal()
         true = counts.sum(1)
         predicted = counts.sum(0)
-        total = right + self.counts_false * (predicted - right) + self.counts_missed * (true - right)
-        return np.where((true > 0) & (total > 0), right / total.clip(1), math.nan)
+        total = true_positives
+        if self.counts_false:
+            total = total + (predicted - true_positives)
+        if self.counts_missed:
+            total = total + (true - true_positives)
+        return np.where((true > 0) & (total > 0), true_positives / total.clip(1), math.nan)
 
 
 build_precision = partial(PhaseOverlap, counts_missed=False)
@@ -76,7 +80,9 @@ class DurationError(VideoMetric):
         errors = np.full(len(output.classes), math.nan)
         borders_s = FrameClock(case, len(case.predicted[output.name])).seconds
         if len(true) and borders_s is not None:
-            seconds = np.diff(borders_s)[~np.isnan(case.true_frames[output.name])]
-            true_s, predicted_s = (np.bincount(classes, seconds, len(errors)) for classes in (true, predicted))
+            frame_durations_s = np.diff(borders_s)[~np.isnan(case.true_frames[output.name])]
+            true_s, predicted_s = (
+                np.bincount(classes, frame_durations_s, len(errors)) for classes in (true, predicted)
+            )
             errors = np.where(true_s > 0, abs(predicted_s - true_s), math.nan)
         return errors

@@ -1,4 +1,4 @@
-"""Whole videos prepared once, in stages, and the features of frozen encoders: both kept in a cache."""
+"""Cached preprocessing: whole videos pass once through a pipeline of stages, and frozen encoders once over frames."""
 
 from medvid.system.cache_folder import default_root
 from medvid_core.data.loader import ClipPlan

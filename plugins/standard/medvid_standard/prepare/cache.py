@@ -1,8 +1,9 @@
-"""Cache for slow results on disk, under a key that covers everything they depend on: shared, never incomplete.
+"""A content-addressed disk cache for slow results, which is safe to share between processes.
 
-A result is a folder. It is created in a temporary folder and renamed when complete; a lock on its key, which the system
-releases when a process dies, keeps two processes from computing it twice: the second waits and reads, or does something
-else first. Failures are cached as well, with their reason.
+A result is a folder, under a key that covers everything it depends on. It is written into a temporary folder and
+renamed when complete, so it is never seen incomplete. A file lock on the key, which the system releases when a process
+dies, keeps two processes from computing it twice: the second waits and reads, or does other work first. Failures are
+cached as well, with their reason.
 """
 
 import errno
@@ -24,10 +25,10 @@ from medvid_core.errors import CacheError, DataError, UnavailableError
 from medvid_core.io.files import NoLocksError, locked, sha256, write_text
 from medvid_core.io.json import parse_json
 
-_RECORD = "entry.json"
-_YOUNG_NS = 2_000_000_000
-"""A file changed this recently may change again unnoticed, within one tick of its clock."""
-_FULL = (errno.ENOSPC, errno.EDQUOT)
+_RECORD_FILE = "entry.json"
+_MIN_FILE_AGE_NS = 2_000_000_000
+"""The hash of a younger file is not cached: it could change again within one tick of its modification time."""
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 
 class BusyError(Exception):
@@ -79,15 +80,15 @@ class Cache:
         """
         version = FileVersion.of(str(path))
         record = self.root / "hashes" / (hashlib.sha256(os.path.abspath(path).encode()).hexdigest()[:32] + ".json")
-        known = _read(record)
-        if known is not None and known.get("seen") == list(version.stamp):
-            return str(known["sha256"])
+        cached = _read_json_object(record)
+        if cached is not None and cached.get("seen") == list(version.stamp):
+            return str(cached["sha256"])
         try:
             digest = sha256(path)
         except OSError as error:
             raise DataError(f"The file {path} cannot be read: {error.strerror}. Restore it.") from error
-        is_settled = time.time_ns() - version.modified_ns > _YOUNG_NS
-        if is_settled and version == FileVersion.of(str(path)):
+        is_old_enough = time.time_ns() - version.modified_ns > _MIN_FILE_AGE_NS
+        if is_old_enough and version == FileVersion.of(str(path)):
             with suppress(OSError):  # without the record, the file is only read again
                 record.parent.mkdir(parents=True, exist_ok=True)
                 write_text(record, json.dumps({"seen": version.stamp, "sha256": digest}))
@@ -110,12 +111,12 @@ class Cache:
         """
         entry, _ = self._load(key)
         if entry is None:
-            with self._locked(key, self.wait) as mine:
-                if not mine:
+            with self._lock(key, self.wait) as is_acquired:
+                if not is_acquired:
                     raise BusyError(key)
                 entry, damage = self._load(key)
                 if entry is None:
-                    return self._make(key, make, damage)
+                    return self._compute_entry(key, make, damage)
         if entry.failure:
             raise DataError(entry.failure)
         return entry
@@ -124,18 +125,18 @@ class Cache:
         """Return the result of a key; None if there is none yet, or if it is damaged."""
         return self._load(key)[0]
 
-    def sweep(self) -> None:
+    def remove_abandoned(self) -> None:
         """Remove incomplete results of processes that died.
 
         Raises:
             CacheError: the folder cannot be read, or does not support locks.
         """
         unfinished = self.root / "unfinished"
-        with self._writing():
+        with self._wrap_disk_errors():
             folders = list(unfinished.iterdir()) if unfinished.is_dir() else []
         for folder in folders:
-            with self._locked(folder.name, wait=False) as mine:
-                if mine:
+            with self._lock(folder.name, wait=False) as is_acquired:
+                if is_acquired:
                     shutil.rmtree(folder, ignore_errors=True)
 
     def _load(self, key: str) -> tuple[Entry | None, str]:
@@ -143,56 +144,59 @@ class Cache:
         folder = self.folder(key)
         if not folder.is_dir():
             return None, ""
-        record = _read(folder / _RECORD)
+        record = _read_json_object(folder / _RECORD_FILE)
         try:
             if record is None:
                 return None, "its record cannot be read"
             for name, (size, digest) in record["files"].items():
                 if os.path.getsize(folder / name) != size or self.file_hash(folder / name) != digest:
                     return None, f"{name} has changed since it was written"
-            return Entry(
-                folder, record["content"], float(record["seconds"]), failure=str(record.get("failure", ""))
-            ), ""
+            entry = Entry(folder, record["content"], float(record["seconds"]), failure=str(record.get("failure", "")))
+            return entry, ""
         except OSError, DataError, KeyError, TypeError, ValueError, AttributeError:
             return None, "a file is missing, or its record cannot be understood"
 
-    def _make(self, key: str, make: Callable[[Path], Mapping[str, Any]], damage: str) -> Entry:
+    def _compute_entry(self, key: str, make: Callable[[Path], Mapping[str, Any]], damage: str) -> Entry:
         """Compute and cache a result, or the reason why there is none."""
         unfinished = self.root / "unfinished" / key
         started = time.perf_counter()
         shutil.rmtree(unfinished, ignore_errors=True)
         try:
-            with self._writing():
+            with self._wrap_disk_errors():
                 unfinished.mkdir(parents=True)
             try:
                 content = make(unfinished)
             except OSError as error:
-                if error.errno in _FULL:  # only a full disk is certainly the fault of the cache
-                    raise self._unwritable(error) from error
+                if error.errno in _DISK_FULL_ERRNOS:  # only a full disk is certainly the fault of the cache
+                    raise self._make_write_error(error) from error
                 raise
             except DataError as error:
-                if error.__cause__ is None and not isinstance(error, UnavailableError):  # else it may work another day
+                is_permanent = error.__cause__ is None and not isinstance(error, UnavailableError)
+                if is_permanent:
                     shutil.rmtree(unfinished, ignore_errors=True)
-                    with self._writing():
+                    with self._wrap_disk_errors():
                         unfinished.mkdir(parents=True)
-                    self._keep(key, {}, started, str(error))
+                    self._commit(key, {}, started, str(error))
                 raise
-            return self._keep(key, content, started, damage=damage)
+            return self._commit(key, content, started, damage=damage)
         finally:
             shutil.rmtree(unfinished, ignore_errors=True)
 
-    def _keep(self, key: str, content: Mapping[str, Any], started: float, failure: str = "", damage: str = "") -> Entry:
+    def _commit(
+        self, key: str, content: Mapping[str, Any], started: float, failure: str = "", damage: str = ""
+    ) -> Entry:
         """Move a finished result into place, atomically."""
-        final, unfinished = self.folder(key), self.root / "unfinished" / key
-        with self._writing():
+        final = self.folder(key)
+        unfinished = self.root / "unfinished" / key
+        with self._wrap_disk_errors():
             files = {}
             for path in sorted(unfinished.iterdir()):
                 _sync(path)
                 files[path.name] = (path.stat().st_size, sha256(path))
             seconds = round(time.perf_counter() - started, 3)
             record = {"content": plain(content), "failure": failure, "seconds": seconds, "files": files}
-            (unfinished / _RECORD).write_text(json.dumps(record), "utf-8")
-            _sync(unfinished / _RECORD)
+            (unfinished / _RECORD_FILE).write_text(json.dumps(record), "utf-8")
+            _sync(unfinished / _RECORD_FILE)
             _sync(unfinished)
             shutil.rmtree(final, ignore_errors=True)
             final.parent.mkdir(parents=True, exist_ok=True)
@@ -202,45 +206,45 @@ class Cache:
         return Entry(final, record["content"], seconds, computed=True, remark=remark, failure=failure)
 
     @contextmanager
-    def _locked(self, key: str, wait: bool = True) -> Iterator[bool]:
+    def _lock(self, key: str, wait: bool = True) -> Iterator[bool]:
         """Hold the lock of a key; yield whether it is held."""
         path = self.root / "locks" / key
-        with ExitStack() as held:
+        with ExitStack() as stack:
             try:
                 path.parent.mkdir(parents=True, exist_ok=True)
-                mine = held.enter_context(locked(path, wait))
+                is_acquired = stack.enter_context(locked(path, wait))
             except NoLocksError as error:
                 raise CacheError(
                     f"The file system of the cache {self.root} has no locks: {error}. Use a disk of this machine. "
                     f"{ELSEWHERE}"
                 ) from error
             except OSError as error:
-                raise self._unwritable(error) from error
-            yield mine
+                raise self._make_write_error(error) from error
+            yield is_acquired
 
     @contextmanager
-    def _writing(self) -> Iterator[None]:
+    def _wrap_disk_errors(self) -> Iterator[None]:
         """Report a disk error as an error of the cache."""
         try:
             yield
         except OSError as error:
-            raise self._unwritable(error) from error
+            raise self._make_write_error(error) from error
 
-    def _unwritable(self, error: OSError) -> CacheError:
-        if error.errno in _FULL:
+    def _make_write_error(self, error: OSError) -> CacheError:
+        if error.errno in _DISK_FULL_ERRNOS:
             return CacheError(
                 f"The disk of the cache {self.root} is full: {error}. Make room, or use another disk. {ELSEWHERE}"
             )
         return CacheError(f"The cache {self.root} cannot be written to: {error}. {ELSEWHERE}")
 
 
-def _read(path: Path) -> dict[str, Any] | None:
+def _read_json_object(path: Path) -> dict[str, Any] | None:
     """Return a JSON object; None if none can be read."""
     try:
-        found = parse_json(path.read_bytes())
+        content = parse_json(path.read_bytes())
     except OSError, ValueError:
         return None
-    return found if isinstance(found, dict) else None
+    return content if isinstance(content, dict) else None
 
 
 def _sync(path: Path) -> None:

@@ -1,4 +1,7 @@
-"""Keep the cache from answering for a stage that was edited, although its version is the same."""
+"""Cache invalidation for a plugin's stage whose code was edited without a change of its version.
+
+The stage runs on a small synthetic video, and the hash of its result becomes part of its version.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -27,25 +30,27 @@ def is_editable_preprocessor(name: str) -> bool:
 
 
 def add_result_hashes(stages: Sequence[Stage]) -> tuple[Stage, ...]:
-    """Return the stages, each with a hash of its result for a made-up video added to its version.
+    """Return the stages, each with a hash of its result for a synthetic video added to its version.
 
-    A stage that has no result for it, or another one each time, keeps its version.
+    A stage that has no result for that video, or is not deterministic, keeps its version.
     """
     hashes = _hash_results(stages)
     repeated = _hash_results(stages)
-    return tuple(
-        replace(stage, version=f"{stage.version} {hashes[stage.name]}")
-        if stage.name in hashes and hashes[stage.name] == repeated.get(stage.name)
-        else stage
-        for stage in stages
-    )
+    versioned_stages = []
+    for stage in stages:
+        is_reproducible = stage.name in hashes and hashes[stage.name] == repeated.get(stage.name)
+        if is_reproducible:
+            versioned_stages.append(replace(stage, version=f"{stage.version} {hashes[stage.name]}"))
+        else:
+            versioned_stages.append(stage)
+    return tuple(versioned_stages)
 
 
 def _hash_results(stages: Sequence[Stage]) -> dict[str, str]:
     """Return the hashes by name, up to the first stage that fails or refuses the video."""
     case = make_probe_case({stream for stage in stages for stream in stage.requires})
     hashes = {}
-    with TemporaryDirectory() as folder, isolate(), suppress(Exception):  # its real use says if it is broken
+    with TemporaryDirectory() as folder, isolate(), suppress(Exception):  # a broken stage fails later, on real data
         cache = Cache(Path(folder))
         for index, stage in enumerate(stages):
             seed_generators()

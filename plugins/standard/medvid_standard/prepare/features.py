@@ -1,4 +1,4 @@
-"""The cache that runs a frozen encoder once for each frame, or once for each window of frames."""
+"""A feature cache, so that a frozen encoder runs only once for each frame, or for each window of frames."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -30,7 +30,7 @@ from medvid_core.errors import ConfigError
 from medvid_standard.prepare.cache import Cache
 
 VERSION = 1
-"""Part of every key. Raise it when the same settings give other features, as after a change to resizing."""
+"""A component of every key. Increase it when the same settings give other features, as after a change to resizing."""
 
 
 class CachedFeatures:
@@ -40,7 +40,7 @@ class CachedFeatures:
     ``features``, unless clips are augmented or come from a stream: without them, it runs its encoder itself.
 
     An entry holds one window of a video encoder. For an image encoder it holds a clip of a single frame, one of the
-    windows of ``clip.windows``, or else a block of frames at a fixed place in the video. Each is computed by itself, so
+    windows of ``clip.windows``, or else a block of frames at a fixed position in the video. Each is computed alone, so
     it does not depend on the batch that first needed it. The key covers the weights' values, the encoder's settings,
     the precision, the preprocessing, the file's content, the frame numbers, and what a plugin's encoder computes.
 
@@ -65,33 +65,44 @@ class CachedFeatures:
         every: int = 0,
     ) -> None:
         self.every = every
-        self.encoder, self.encode, self.clips, self.window, self.dtype = encoder, encode, clips, window, dtype
+        self.encoder = encoder
+        self.encode = encode
+        self.clips = clips
+        self.window = window
+        self.dtype = dtype
         self.cache = Cache(find_root(clips.cache) / "features")
-        self.settings = hash_of(
-            {
-                "version": VERSION,
-                "weights": "" if is_changed(encoder) else _remembered_hash(encoder),
-                "clip": (clips.config.size, clips.config.padding, clips.config.fan_crop),
-                **({"black_out": True} if clips.config.black_out else {}),  # older entries stay valid
-                **({"precision": "bf16"} if clips.feature_precision == "bf16" else {}),  # as in training
-                **({"large layers": "bf16"} if uses_bfloat16(encoder) else {}),  # as in `Predictor`
-                **({"code": self._fingerprint_encoder()} if _is_editable(encode) and not is_changed(encoder) else {}),
-                "normalisation": (clips.spec.mean, clips.spec.std),
-                **settings,
-            }
-        )
+        self.settings = hash_of({**self._describe_features(), **settings})
+
+    def _describe_features(self) -> dict[str, Any]:
+        """Return what all cache keys share. Options appear only if they are in use, so older entries stay valid."""
+        config = self.clips.config
+        description: dict[str, Any] = {
+            "version": VERSION,
+            "weights": "" if is_changed(self.encoder) else _get_weights_hash(self.encoder),
+            "clip": (config.size, config.padding, config.fan_crop),
+        }
+        if config.black_out:
+            description["black_out"] = True
+        if self.clips.feature_precision == "bf16":  # as in training
+            description["precision"] = "bf16"
+        if uses_bfloat16(self.encoder):  # as in `Predictor`
+            description["large layers"] = "bf16"
+        if _is_editable(self.encode) and not is_changed(self.encoder):
+            description["code"] = self._fingerprint_encoder()
+        description["normalisation"] = (self.clips.spec.mean, self.clips.spec.std)
+        return description
 
     def _fingerprint_encoder(self) -> str:
-        """Return what the encoder computes for fixed frames, rounded. Other rounding only misses the cache."""
+        """Return the encoder's rounded output for fixed frames. A difference in rounding only causes a cache miss."""
         clip = replace(self.clips.spec, frames=self.window, size=self.clips.config.size)
-        remembered = vars(self.encoder).setdefault("medvid_fingerprints", {})
-        key = f"{_remembered_hash(self.encoder)} {clip}"
-        if key not in remembered:
+        fingerprints = vars(self.encoder).setdefault("medvid_fingerprints", {})
+        key = f"{_get_weights_hash(self.encoder)} {clip}"
+        if key not in fingerprints:
             device = next(self.encoder.parameters()).device
             with isolate(), torch.no_grad():
                 features = self.encode(make_batch(1, clip, ())["video"].to(device)).cpu()
-            remembered[key] = " ".join(f"{value:.2e}" for value in sum_buckets([("features", features)])[:4].tolist())
-        return str(remembered[key])
+            fingerprints[key] = " ".join(f"{value:.2e}" for value in sum_buckets([("features", features)])[:4].tolist())
+        return str(fingerprints[key])
 
     def plan(self, pixels: bool = False) -> ClipPlan:
         """Return the plan whose clips hold these features; with ``pixels``, also frames, masks and points.
@@ -110,55 +121,69 @@ class CachedFeatures:
             DataError: the video cannot be read. CacheError: the cache cannot be written to.
         """
         if self.every:
-            return {"features": self._joined(case, [(indices[:: self.every], real[:: self.every])])["features"]}
-        if (window := self.window) > 1:
-            return self._joined(case, list(zip(indices.reshape(-1, window), real.reshape(-1, window), strict=True)))
-        stride, shown = self.clips.config.stride, indices[real]
+            return {"features": self._read_entries(case, [(indices[:: self.every], real[:: self.every])])["features"]}
+        if self.window > 1:
+            windows = zip(indices.reshape(-1, self.window), real.reshape(-1, self.window), strict=True)
+            return self._read_entries(case, list(windows))
+
         scores_each_frame = self.clips.config.blend == "centre" and bool(case.frame_targets)
         if not scores_each_frame and (len(indices) == 1 or indices[0] in spread_starts(case.frames, self.clips.config)):
-            return self._joined(case, [(indices, real)])  # most of the video may never be read
-        low, high = shown.min(), shown.max()  # a mirrored clip does not begin or end with them
-        frames = np.arange(low % stride, case.frames, stride)
-        first = low // stride // BLOCK * BLOCK
-        blocks = [frames[start : start + BLOCK] for start in range(first, high // stride + 1, BLOCK)]
-        found = self._joined(case, [(block, np.ones(len(block), bool)) for block in blocks])
-        places = torch.from_numpy(indices.clip(low, high) // stride - first)
-        return {"features": found["features"][places], "frame_real": found["frame_real"][places] & torch.tensor(real)}
+            return self._read_entries(case, [(indices, real)])  # most of the video may never be read
+
+        # Read the fixed blocks of strided frames that cover the clip, then pick the clip's frames from them.
+        stride = self.clips.config.stride
+        first_frame = indices[real].min()  # a mirrored clip does not begin or end with its extremes
+        last_frame = indices[real].max()
+        frames = np.arange(first_frame % stride, case.frames, stride)
+        offset = first_frame // stride // BLOCK * BLOCK
+        blocks = [frames[start : start + BLOCK] for start in range(offset, last_frame // stride + 1, BLOCK)]
+        cached = self._read_entries(case, [(block, np.ones(len(block), bool)) for block in blocks])
+        positions = torch.from_numpy(indices.clip(first_frame, last_frame) // stride - offset)
+        return {
+            "features": cached["features"][positions],
+            "frame_real": cached["frame_real"][positions] & torch.tensor(real),
+        }
 
     def read_augmented(self, sample: Sample) -> Sample:
-        """Return ``features`` of an augmented sample. They are found again by its pixels, see ``augment.variants``."""
+        """Return ``features`` of an augmented sample, cached by a hash of its pixels; see ``augment.variants``."""
         video = sample["video"]
         key = hash_of([self.settings, self.every, video.numpy()])
-        if (entry := self.cache.find(key)) is None:
+        entry = self.cache.find(key)
+        if entry is None:
             video = video if video.is_floating_point() else normalise(video, self.clips.spec)
-            shown = {"video": video[:: self.every or 1], "frame_real": sample["frame_real"]}
+            encoder_input = {"video": video[:: self.every or 1], "frame_real": sample["frame_real"]}
             with filling_a_cache():
-                entry = self.cache.get(key, lambda folder: self._compute(shown, folder))
+                entry = self.cache.get(key, lambda folder: self._compute(encoder_input, folder))
         return {"features": load((entry.folder / "features.safetensors").read_bytes())["features"].float()}
 
-    def _joined(self, case: Case, parts: list[tuple[Array, Array]]) -> Sample:
-        """Return several entries, each given by its frames and by which of them are real, one after the other."""
+    def _read_entries(self, case: Case, windows: list[tuple[Array, Array]]) -> Sample:
+        """Return the concatenated features of several windows, each given by its frames and which of them are real."""
         source = case.streams["video"]
-        is_redrawn = isinstance(self.clips.adaptation, Adaptation) and bool(self.clips.adaptation.streams)
-        # maybe thousands of files: only those of an entry count
-        by_frame = source.reader == "frames" or (is_redrawn and len(source.paths) == case.frames)
+        is_rewritten = isinstance(self.clips.adaptation, Adaptation) and bool(self.clips.adaptation.streams)
+        # A folder of frames may have thousands of files, so only those of each entry are hashed.
+        by_frame = source.reader == "frames" or (is_rewritten and len(source.paths) == case.frames)
         files = [] if by_frame else self.cache.file_hashes(source.paths)
-        video = hash_of([self.settings, source, files, find_crop(case, self.clips.config)])
+        video_key = hash_of([self.settings, source, files, find_crop(case, self.clips.config)])
         entries = []
-        for indices, real in parts:
-            own = self.cache.file_hashes([source.paths[frame] for frame in indices]) if by_frame else []
-            entries.append(self._entry(hash_of([video, own, indices.tolist(), real.tolist()]), case, indices, real))
-        features, shown = (torch.cat([entry[name] for entry in entries]) for name in ("features", "frame_real"))
-        return {"features": features.float(), "frame_real": shown}
+        for indices, real in windows:
+            frame_hashes = self.cache.file_hashes([source.paths[frame] for frame in indices]) if by_frame else []
+            entries.append(
+                self._read_entry(
+                    hash_of([video_key, frame_hashes, indices.tolist(), real.tolist()]), case, indices, real
+                )
+            )
+        features = torch.cat([entry["features"] for entry in entries])
+        frame_real = torch.cat([entry["frame_real"] for entry in entries])
+        return {"features": features.float(), "frame_real": frame_real}
 
-    def _entry(self, key: str, case: Case, indices: Array, real: Array) -> Sample:
+    def _read_entry(self, key: str, case: Case, indices: Array, real: Array) -> Sample:
         entry = self.cache.find(key)
         if entry is None:
             with filling_a_cache():
                 sample = replace(self.clips, frame_cache=None).read(case, indices, real, masks=False)  # needed once
                 entry = self.cache.get(key, lambda folder: self._compute(sample, folder))
-        found: Sample = load((entry.folder / "features.safetensors").read_bytes())
-        return found
+        tensors: Sample = load((entry.folder / "features.safetensors").read_bytes())
+        return tensors
 
     def _compute(self, sample: Sample, folder: Path) -> dict[str, Any]:
         """Write the features of a sample into a folder.
@@ -167,21 +192,21 @@ class CachedFeatures:
             ConfigError: they do not fit into float16.
         """
         real = sample["frame_real"]
-        exact = self._encoded(sample["video"]) if real.any() else self._absent(sample["video"])
-        features = exact.to(getattr(torch, self.dtype)).contiguous()
-        if features.isinf().any() and exact.isfinite().all():
+        unrounded = self._run_encoder(sample["video"]) if real.any() else self._absent(sample["video"])
+        features = unrounded.to(getattr(torch, self.dtype)).contiguous()
+        if features.isinf().any() and unrounded.isfinite().all():
             raise ConfigError("This encoder's features are too large for float16. Set model.cache=float32.")
         (folder / "features.safetensors").write_bytes(save({"features": features, "frame_real": real.contiguous()}))
         return {}
 
-    def _encoded(self, video: Tensor) -> Tensor:
+    def _run_encoder(self, video: Tensor) -> Tensor:
         device = next(self.encoder.parameters()).device
         with torch.no_grad(), torch.autocast(device.type, torch.bfloat16, self.clips.feature_precision == "bf16"):
             return self.encode(video[None].to(device))[0].cpu()
 
     def _absent(self, video: Tensor) -> Tensor:
         """Return the features of a window beyond the video's end, or of a view that a study lacks."""
-        return torch.zeros_like(self._encoded(video))
+        return torch.zeros_like(self._run_encoder(video))
 
 
 def _is_editable(encode: Callable[[Tensor], Tensor]) -> bool:
@@ -190,7 +215,7 @@ def _is_editable(encode: Callable[[Tensor], Tensor]) -> bool:
     return package.replace("_", "-") not in PACKAGES
 
 
-def _remembered_hash(encoder: nn.Module) -> str:
+def _get_weights_hash(encoder: nn.Module) -> str:
     """Return the hash of an encoder's weights, which it keeps as ``weights_hash`` until others are loaded."""
     state = vars(encoder)
     if "weights_hash" not in state:

@@ -1,6 +1,7 @@
-"""Prepare videos on several processors of a machine: helper processes fill the same cache.
+"""Parallel preprocessing on one machine: helper subprocesses fill the same cache as the main process.
 
-They are no `ProcessPoolExecutor`: its processes would run a user's script again if that lacks a ``__main__`` guard.
+`ProcessPoolExecutor` is not used, because its processes would run a user's script again if that lacks a ``__main__``
+guard.
 """
 
 import json
@@ -26,22 +27,21 @@ from medvid_standard.prepare.stages import prepare_case
 if TYPE_CHECKING:
     from medvid_standard.prepare.staged import Staged
 
-MOST = 7
-"""Number of helpers at most."""
+MAX_HELPERS = 7
 
 
-def affordable() -> int:
+def count_affordable_helpers() -> int:
     """Return how many helpers this machine has room for.
 
     There is one for each further thread that PyTorch may use, so ``OMP_NUM_THREADS=1`` means none; and each needs as
     much memory as this process, which has prepared a video.
     """
-    room = Share.here().memory // psutil.Process().memory_info().rss
-    return int(min(torch.get_num_threads() - 1, MOST, room))
+    memory_limit = Share.here().memory // psutil.Process().memory_info().rss
+    return int(min(torch.get_num_threads() - 1, MAX_HELPERS, memory_limit))
 
 
 @contextmanager
-def helped(cases: Sequence[Case], preparation: Staged, root: Path, count: int) -> Iterator[dict[str, float]]:
+def run_helpers(cases: Sequence[Case], preparation: Staged, root: Path, count: int) -> Iterator[dict[str, float]]:
     """Let ``count`` other processes prepare these cases too while the caller works through them.
 
     Helpers only save time: what they do is in the cache when the caller gets there, and what they cannot do is left to
@@ -50,19 +50,19 @@ def helped(cases: Sequence[Case], preparation: Staged, root: Path, count: int) -
     Yields:
         Id of each case that they prepared → the seconds it took; filled at the end.
     """
-    done: dict[str, float] = {}
-    running: list[subprocess.Popen[bytes]] = []
+    seconds_by_case: dict[str, float] = {}
+    processes: list[subprocess.Popen[bytes]] = []
     folder: Path | None = None
-    held = ExitStack()
+    cleanup = ExitStack()
     # OSError: the disk is full, or there is no memory left; the others: a stage was defined inside a function
     with suppress(OSError, pickle.PicklingError, AttributeError, TypeError):
-        folder = held.enter_context(open_private_folder(root))
-        work = folder / "work"
-        work.write_bytes(pickle.dumps(sys.path) + pickle.dumps((list(cases), preparation, root)))
+        folder = cleanup.enter_context(open_private_folder(root))
+        job_file = folder / "work"
+        job_file.write_bytes(pickle.dumps(sys.path) + pickle.dumps((list(cases), preparation, root)))
         for number in range(1, count + 1):
-            running.append(
+            processes.append(
                 subprocess.Popen(
-                    [sys.executable, "-P", "-c", _START, str(work), str(number), str(count + 1)],
+                    [sys.executable, "-P", "-c", _HELPER_SCRIPT, str(job_file), str(number), str(count + 1)],
                     stdin=subprocess.PIPE,  # closed when this process ends, however it ends
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
@@ -70,19 +70,20 @@ def helped(cases: Sequence[Case], preparation: Staged, root: Path, count: int) -
                 )
             )
     try:
-        yield done
+        yield seconds_by_case
     finally:
-        for process in running:
+        for process in processes:
             process.kill()
             process.communicate()
         if folder is not None:
             for log in folder.glob("log*"):
                 lines = log.read_text("utf-8").splitlines(keepends=True)
-                done |= dict(parse_json(line) for line in lines if line.endswith("\n"))
-        held.close()
+                seconds_by_case |= dict(parse_json(line) for line in lines if line.endswith("\n"))
+        cleanup.close()
 
 
-_START = """
+# The program of a helper. A thread ends it as soon as the parent's end of the standard input pipe closes.
+_HELPER_SCRIPT = """
 import os, pickle, sys, threading
 pipe = os.dup(0)  # on Windows, a read that waits on standard input itself blocks the loading of libraries
 os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
@@ -90,21 +91,23 @@ threading.Thread(target=lambda: (os.read(pipe, 1), os._exit(1)), daemon=True).st
 with open(sys.argv[1], "rb") as work:
     sys.path[:] = pickle.load(work)  # first: the rest is found there
     cases, preparation, root = pickle.load(work)
-from medvid_standard.prepare.helpers import help_out
-help_out(cases, preparation, root, int(sys.argv[2]), int(sys.argv[3]), sys.argv[1])
+from medvid_standard.prepare.helpers import run_helper
+run_helper(cases, preparation, root, int(sys.argv[2]), int(sys.argv[3]), sys.argv[1])
 """
 
 
-def help_out(cases: Sequence[Case], preparation: Staged, root: Path, number: int, count: int, work: str) -> None:
-    """Prepare cases into the cache, each helper from a place of its own; skip those that another is preparing.
+def run_helper(cases: Sequence[Case], preparation: Staged, root: Path, number: int, count: int, work: str) -> None:
+    """Run helper ``number`` of ``count``: prepare all cases from its own offset, skipping those in progress elsewhere.
 
     Writes id and seconds of each into a file beside ``work``, one JSON array a line.
     """
-    eager = Cache(root, wait=False)
+    non_blocking_cache = Cache(root, wait=False)
     start = len(cases) * number // count
     with open(Path(work).with_name(f"log{number}"), "w", encoding="utf-8", buffering=1) as log:
         for case in (*cases[start:], *cases[:start]):
             with suppress(Exception):  # the caller runs into it too
-                found = prepare_case(case, preparation.stages, eager, torch.device("cpu"), preparation.version)
-                if found.computed:
-                    log.write(json.dumps([case.case_id, found.seconds]) + "\n")
+                prepared = prepare_case(
+                    case, preparation.stages, non_blocking_cache, torch.device("cpu"), preparation.version
+                )
+                if prepared.computed:
+                    log.write(json.dumps([case.case_id, prepared.seconds]) + "\n")

@@ -1,7 +1,7 @@
-"""Process whole videos in stages whose results are cached, shared by processes and runs.
+"""A preprocessing pipeline for whole videos, whose stage results are cached and shared by processes and runs.
 
-Every process takes its share of the cases, then waits for the others. A case that cannot be prepared is left out with
-the reason, and the rest continues. Any other error (disk, memory, a stage) aborts.
+Every process prepares its shard of the cases, then waits for the others. A case that cannot be prepared is skipped,
+with the reason, and the rest continues. Any other error (disk, memory, a bug in a stage) aborts.
 """
 
 import dataclasses
@@ -26,16 +26,16 @@ from medvid_core.errors import DataError, MedvidError
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_standard.prepare.cache import BusyError, Cache
 from medvid_standard.prepare.edits import add_result_hashes, is_editable_preprocessor
-from medvid_standard.prepare.helpers import affordable, helped
-from medvid_standard.prepare.stages import Prepared, Stage, all_ready, prepare_case, wanted
+from medvid_standard.prepare.helpers import count_affordable_helpers, run_helpers
+from medvid_standard.prepare.stages import PreparedCase, Stage, all_ready, prepare_case, wanted
 
-_MANY = 16
-"""Number of cases for which it is worth starting other processes, which takes seconds."""
+_MIN_CASES_FOR_HELPERS = 16
+"""The number of remaining cases from which it is worth starting helper processes, which takes seconds."""
 
 
 @dataclass(frozen=True)
 class Staged:
-    """A preprocessor that works in stages.
+    """A preprocessor that is a pipeline of `Stage` steps.
 
     Attributes:
         name: full name, ``distribution/name``.
@@ -63,7 +63,7 @@ class Staged:
         return {"name": self.name, **self.settings}
 
     def keep_refused(self) -> Staged:
-        """Return this preparation for a command that shows the reason for a refusal in place of an answer."""
+        """Return a copy that keeps rejected cases, for a command that shows the reason in place of a prediction."""
         return replace(self, keeps_refused=True)
 
     @cached_property
@@ -71,26 +71,32 @@ class Staged:
         return replace(self, stages=add_result_hashes(self.stages))
 
     def prepare(self, cases: Sequence[Case], cache: str, accelerator: Accelerator, progress: Progress) -> PreparedCases:
-        """Process cases in stages, every process its share: see `medvid.cohort.preparation.Preparation`.
+        """Run the pipeline on the cases, sharded over the processes; see `medvid.cohort.preparation.Preparation`.
 
         Raises:
             Exception: whatever else a stage raises, with a note of the case.
         """
         root = find_root(cache)
         require_shared(accelerator, root, "cache=DIR, or --cache DIR")
-        Cache(root).sweep()
+        Cache(root).remove_abandoned()
         group = create_waiting_group(accelerator.num_processes)
-        mine = cases[accelerator.process_index :: accelerator.num_processes]
+        shard = cases[accelerator.process_index :: accelerator.num_processes]
         preparation = self
-        if is_editable_preprocessor(self.name) and any(case.case_id != PROBE_CASE_ID for case in mine):
+        if is_editable_preprocessor(self.name) and any(case.case_id != PROBE_CASE_ID for case in shard):
             preparation = self._with_result_hashes
-        # building a network draws at random: later results must not depend on the state of the cache
+        # Building a network consumes random numbers, and later results must not depend on the state of the cache.
         with progress, torch.random.fork_rng(devices=[]):
-            alone = accelerator.num_processes == 1 and accelerator.device.type == "cpu"
-            own = _share(mine, preparation, root, accelerator.device, progress, alone)
-        found = gather_results(own, accelerator.num_processes, group)
-        prepared = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], Prepared)}
-        skipped = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], str)}
+            may_start_helpers = accelerator.num_processes == 1 and accelerator.device.type == "cpu"
+            shard_results = _prepare_shard(shard, preparation, root, accelerator.device, progress, may_start_helpers)
+        results = gather_results(shard_results, accelerator.num_processes, group)
+        prepared: dict[str, PreparedCase] = {}
+        skipped: dict[str, str] = {}
+        for case in cases:
+            result = results[case.case_id]
+            if isinstance(result, PreparedCase):
+                prepared[case.case_id] = result
+            else:
+                skipped[case.case_id] = result
         if not prepared and cases:
             reasons = "\n".join(f"  {name}: {reason}" for name, reason in list(skipped.items())[:5])
             advice = for_commands(f"\n{self.advice}") if self.advice else ""
@@ -100,13 +106,13 @@ class Staged:
             "stages": [stage.name for stage in self.stages],
             "cache": str(root),
             "cases": len(prepared),
-            "from_cache": sum(not each.computed for each in prepared.values()),
-            "computed": sum(each.computed > 0 for each in prepared.values()),
-            "seconds": round(sum(each.seconds for each in prepared.values()), 2),
+            "from_cache": sum(not result.computed for result in prepared.values()),
+            "computed": sum(result.computed > 0 for result in prepared.values()),
+            "seconds": round(sum(result.seconds for result in prepared.values()), 2),
             "left_out": len(skipped),
-            "remarks": {name: list(each.notes) for name, each in prepared.items() if each.notes},
+            "remarks": {name: list(result.notes) for name, result in prepared.items() if result.notes},
         }
-        return PreparedCases({name: each.case for name, each in prepared.items()}, skipped, record)
+        return PreparedCases({name: result.case for name, result in prepared.items()}, skipped, record)
 
 
 def in_stages(name: str, config: Any, stages: Sequence[Stage], streams: Sequence[str], version: str = "1") -> Staged:
@@ -116,51 +122,67 @@ def in_stages(name: str, config: Any, stages: Sequence[Stage], streams: Sequence
         name: full name, as passed to ``PreprocessorSpec.prepare``.
         config: of the preprocessor, a dataclass.
         stages: all its stages, in order.
-        streams: the streams that the model reads; stages that they do not need are left out.
+        streams: the streams that the model reads; stages that they do not need are skipped.
         version: change it whenever the output of the stages changes.
 
     Raises:
         ConfigError: something that a stage needs is not available.
     """
-    chosen = all_ready(wanted(stages, ("video", *streams)))
-    return Staged(name=name, settings=dataclasses.asdict(config), version=f"{name} {version}", stages=chosen)
+    needed_stages = all_ready(wanted(stages, ("video", *streams)))
+    return Staged(name=name, settings=dataclasses.asdict(config), version=f"{name} {version}", stages=needed_stages)
 
 
-def _share(
-    cases: Sequence[Case], preparation: Staged, root: Path, device: torch.device, progress: Progress, alone: bool
-) -> dict[str, Prepared | str]:
-    """Prepare cases; those that another process is preparing come last, so that all share the work.
+def _prepare_shard(
+    cases: Sequence[Case],
+    preparation: Staged,
+    root: Path,
+    device: torch.device,
+    progress: Progress,
+    may_start_helpers: bool,
+) -> dict[str, PreparedCase | str]:
+    """Prepare cases; return each one's result, or the reason why it is skipped.
 
-    If this process is ``alone`` and many cases are left after the first that is not in the cache, others are started.
+    Cases that another process is preparing are deferred, so that all processes share the work. With
+    ``may_start_helpers``, helper processes are started at the first cache miss, if many cases remain.
     """
-    eager, patient = Cache(root, wait=False), Cache(root)
-    found: dict[str, Prepared | str] = {}
-    left, stuck = list(cases), False
-    others: dict[str, float] = {}
+    non_blocking_cache = Cache(root, wait=False)
+    blocking_cache = Cache(root)
+    results: dict[str, PreparedCase | str] = {}
+    pending = list(cases)
+    must_wait = False
+    helper_seconds: dict[str, float] = {}
     with ExitStack() as helpers:
-        while left:
+        while pending:
             busy = []
-            for case in progress.track(left, "waiting for another process" if stuck else "preparing"):
+            for case in progress.track(pending, "waiting for another process" if must_wait else "preparing"):
+                cache = blocking_cache if must_wait else non_blocking_cache
                 try:
-                    found[case.case_id] = one = _one(case, preparation, patient if stuck else eager, device)
-                    stuck = False  # wait for one, then check the others again
+                    result = _try_prepare_case(case, preparation, cache, device)
                 except BusyError:
                     busy.append(case)
                     continue
-                if alone and isinstance(one, Prepared) and one.computed and len(cases) - len(found) >= _MANY:
-                    others = helpers.enter_context(helped(cases, preparation, root, affordable()))
-                    alone = False
-            left, stuck = busy, len(busy) == len(left)
-    for name, seconds in others.items():
-        if isinstance(theirs := found[name], Prepared):
-            found[name] = replace(theirs, computed=1, seconds=seconds)
-    return found
+                results[case.case_id] = result
+                must_wait = False  # wait for one case only, then check the others again
+                was_computed = isinstance(result, PreparedCase) and result.computed
+                if may_start_helpers and was_computed and len(cases) - len(results) >= _MIN_CASES_FOR_HELPERS:
+                    helper_seconds = helpers.enter_context(
+                        run_helpers(cases, preparation, root, count_affordable_helpers())
+                    )
+                    may_start_helpers = False
+            must_wait = len(busy) == len(pending)  # this pass made no progress
+            pending = busy
+    # This process found the helpers' results in the cache, but they count as computed in this run.
+    for case_id, seconds in helper_seconds.items():
+        result = results[case_id]
+        if isinstance(result, PreparedCase):
+            results[case_id] = replace(result, computed=1, seconds=seconds)
+    return results
 
 
-def _one(case: Case, preparation: Staged, cache: Cache, device: torch.device) -> Prepared | str:
-    """Prepare one case, or say why that is impossible; errors not caused by this video are raised."""
+def _try_prepare_case(case: Case, preparation: Staged, cache: Cache, device: torch.device) -> PreparedCase | str:
+    """Prepare one case, or return why that is impossible; errors not caused by this video are raised."""
     try:
-        found = prepare_case(case, preparation.stages, cache, device, preparation.version)
+        prepared = prepare_case(case, preparation.stages, cache, device, preparation.version)
     except DataError as error:
         return str(error)
     except BusyError, MedvidError:
@@ -168,8 +190,9 @@ def _one(case: Case, preparation: Staged, cache: Cache, device: torch.device) ->
     except Exception as error:
         error.add_note(f"This happened while {preparation.name} prepared the case {case.case_id!r}.")
         raise
-    if (assessment := found.case.assessment) and assessment.refusal and not preparation.keeps_refused:
+    assessment = prepared.case.assessment
+    if assessment and assessment.refusal and not preparation.keeps_refused:
         return assessment.refusal
-    if "mask" in case.streams and "mask" not in found.case.streams:
+    if "mask" in case.streams and "mask" not in prepared.case.streams:
         return f"its masks do not fit the video that {preparation.name} cuts out of it; set preprocess=none"
-    return found
+    return prepared

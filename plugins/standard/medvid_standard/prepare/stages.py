@@ -1,7 +1,8 @@
-"""Cached stages of a preprocessor: each processes a whole video once, and its result is kept (see `cache`).
+"""The stages (pipeline steps) of a preprocessor: each processes a whole video once, and its result is cached.
 
-A preprocessor that is expensive declares ``stages``: a function ``(config) -> Sequence[Stage]``. A stage reads the
-video left by earlier stages, writes streams frame by frame, and says which source frames they show.
+An expensive preprocessor declares ``stages``: a function ``(config) -> Sequence[Stage]``. A `Stage` receives a `Work`,
+its input and context, through which it reads the output of earlier stages and writes streams frame by frame. It returns
+a `Made`, the metadata of its result, such as the source frames that the new streams show.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -28,11 +29,11 @@ from medvid_standard.shards.times import frame_times
 __all__ = ["Made", "Stage", "Work", "plain"]
 
 
-_READING = {"frames": 2, "dicom": 3}
+_READER_VERSIONS = {"frames": 2, "dicom": 3}
 """Version of each file reader: increase it whenever the same file gives different pixels."""
 
-_DISPLAY = "display.json"
-_REPORTED = ("details", "note", "cautions", "refusal")
+_DISPLAY_FILE = "display.json"
+_COPIED_FIELDS = ("details", "note", "cautions", "refusal")
 
 
 class Display(TypedDict):
@@ -50,7 +51,7 @@ class Display(TypedDict):
 
 @dataclass(frozen=True, kw_only=True)
 class Made:
-    """What a stage reports about its output.
+    """The result of a stage, apart from the streams that it has written.
 
     Attributes:
         frames: for a stage that makes a new video: the input frame that each new frame shows, ascending. All streams of
@@ -59,8 +60,8 @@ class Made:
         note: one line for readers of the result; empty for none. A prediction repeats it among its findings.
         measurements: columns for the video's row, in ``predict`` and ``preprocess``.
         findings: whole sentences for that row and for the page, such as the reason why a value is withheld.
-        cautions: whole sentences that say why an answer for this video may be wrong.
-        refusal: the reason why no model may answer for it. Later stages are then skipped, and training leaves it out.
+        cautions: warnings, as whole sentences on why a prediction for this video may be wrong.
+        refusal: why the video is rejected: no model predicts it, later stages are skipped, and training excludes it.
         display: what the page shows of the recording; `Display` in this module lists the keys.
         measured: values with their units, events and findings. They reach the tables, the page and ``serve``.
     """
@@ -84,7 +85,7 @@ class Stage:
         name: unique within the preprocessor.
         provides: streams it writes.
         requires: streams it reads; those that no earlier stage provides come from the data.
-        run: does the work for one case. `DataError`: this case cannot be prepared, and is left out. Its text is cached
+        run: does the work for one case. `DataError`: this case cannot be prepared, and is skipped. Its text is cached
             and shown to anyone with the same content: it must not name a file, case or patient.
         settings: everything besides the input that the result depends on, as plain data.
         ready: called before anything is computed, and only if the stage is needed; returns further settings, such as
@@ -106,7 +107,7 @@ class Stage:
 
 @dataclass(frozen=True, kw_only=True)
 class Work:
-    """One case as processed by a stage.
+    """The input and context of a stage, for one case.
 
     Attributes:
         case: the case left by earlier stages.
@@ -126,15 +127,15 @@ class Work:
 
     def read(self, frames: Sequence[int], stream: str = "video") -> Array:
         """Read frames of a stream as earlier stages left it: video uint8 [T,H,W,3], others as from `read_stream`."""
-        return _frames_of(self.case, frames, stream)
+        return _read_frames(self.case, frames, stream)
 
     def read_source(self, frames: Sequence[int], stream: str = "video") -> Array:
-        """Read frames of one of the data's own streams, as `read`."""
-        return _frames_of(self.source, frames, stream)
+        """Read frames of one of the data set's original streams, as `read`."""
+        return _read_frames(self.source, frames, stream)
 
     def times_s(self) -> list[float]:
         """Return when each frame of ``case`` was taken, in seconds; frame numbers if no rate is known."""
-        with _reading():
+        with _prevent_caching_errors():
             return frame_times(self.case)
 
     def write(self, stream: str, kind: str, frames: Iterable[Array]) -> None:
@@ -158,15 +159,15 @@ class Work:
         self.written[stream] = {"kind": kind, "file": name}
 
 
-def _frames_of(case: Case, frames: Sequence[int], stream: str) -> Array:
+def _read_frames(case: Case, frames: Sequence[int], stream: str) -> Array:
     source = case.streams[stream]
-    with _reading():
+    with _prevent_caching_errors():
         return read_images(source, frames) if stream == "video" else read_stream(source, frames)
 
 
 @contextmanager
-def _reading() -> Iterator[None]:
-    """Give a file error a cause, so that it is not cached: it names the file of whoever came first."""
+def _prevent_caching_errors() -> Iterator[None]:
+    """Chain a `DataError`, so that it is not cached: it names a file, and other files may have the same content."""
     try:
         yield
     except DataError as error:
@@ -174,11 +175,11 @@ def _reading() -> Iterator[None]:
 
 
 @dataclass(frozen=True)
-class Prepared:
+class PreparedCase:
     """A case after all stages.
 
     Attributes:
-        case: with its new streams, and with its `Case.assessment` if the stages have anything to say.
+        case: with its new streams, and with its `Case.assessment` if the stages reported anything.
         computed: stages whose result was not in the cache.
         seconds: time that these stages took.
         notes: notes of the stages, and results that were found damaged.
@@ -194,26 +195,29 @@ class Prepared:
 
 def wanted(stages: Sequence[Stage], streams: Iterable[str]) -> list[Stage]:
     """Return, in order, the stages needed for streams: those that provide them, and those that provide their input."""
-    asked, told, found = set(streams), set[str](), []
+    needed_streams = set(streams)
+    needed_details: set[str] = set()
+    needed_stages = []
     for stage in reversed(stages):
-        if asked & set(stage.provides) or stage.name in told:
-            found.append(stage)
-            asked |= set(stage.requires)
-            told |= set(stage.details_of or ())
-    return found[::-1]
+        if needed_streams & set(stage.provides) or stage.name in needed_details:
+            needed_stages.append(stage)
+            needed_streams |= set(stage.requires)
+            needed_details |= set(stage.details_of or ())
+    return needed_stages[::-1]
 
 
 def all_ready(stages: Iterable[Stage]) -> tuple[Stage, ...]:
-    """Return stages with all of their settings.
+    """Call each stage's ``ready``, and return the stages with the settings that it adds.
 
     Raises:
         ConfigError: something that they need is not available; the text names everything that is missing.
     """
-    ready, missing = [], []
+    ready = []
+    missing = []
     for stage in stages:
         try:
-            further = stage.ready() if stage.ready else {}
-            ready.append(replace(stage, settings={**stage.settings, **further}, ready=None))
+            extra_settings = stage.ready() if stage.ready else {}
+            ready.append(replace(stage, settings={**stage.settings, **extra_settings}, ready=None))
         except ConfigError as error:
             missing.append(str(error))
     if missing:
@@ -223,7 +227,7 @@ def all_ready(stages: Iterable[Stage]) -> tuple[Stage, ...]:
 
 def prepare_case(
     case: Case, stages: Sequence[Stage], cache: Cache, device: torch.device, version: str = ""
-) -> Prepared:
+) -> PreparedCase:
     """Take a case through the stages; cached results are not computed again.
 
     Args:
@@ -236,111 +240,124 @@ def prepare_case(
     Raises:
         DataError: the case cannot be prepared. CacheError: the cache cannot be written to.
     """
-    now, notes = case, list[str]()
+    current_case = case
+    notes: list[str] = []
     keys: dict[str, str] = {}
     details: dict[str, Mapping[str, Any]] = {}
-    makers: dict[str, str] = {}
-    computed, seconds, entries = 0, 0.0, list[Entry]()
+    producers: dict[str, str] = {}  # stream → the stage that last wrote it
+    entries: list[Entry] = []
+    num_computed = 0
+    seconds = 0.0
     for stage in stages:
-        heard = details if stage.details_of is None else {name: details[name] for name in stage.details_of}
-        own = [name for name in stage.requires if name not in makers]
-        keys[stage.name] = key = hash_of(
+        visible_details = details if stage.details_of is None else {name: details[name] for name in stage.details_of}
+        source_streams = [name for name in stage.requires if name not in producers]
+        key = hash_of(
             {
                 "preprocessor": version,
                 "stage": [stage.name, stage.version, stage.settings],
-                "reads": {name: keys[makers[name]] for name in stage.requires if name in makers},
-                "details": [keys[name] for name in heard],
-                "data": identity(case, own, cache),
+                "reads": {name: keys[producers[name]] for name in stage.requires if name in producers},
+                "details": [keys[name] for name in visible_details],
+                "data": describe_content(case, source_streams, cache),
             }
         )
-        entry = cache.get(key, partial(_compute_stage, stage, now, case, heard, device))
-        now = _after(now, entry)
+        keys[stage.name] = key
+        entry = cache.get(key, partial(_compute_stage, stage, current_case, case, visible_details, device))
+        current_case = _apply_entry(current_case, entry)
         details[stage.name] = entry.content["details"]
-        makers |= dict.fromkeys(entry.content["streams"], stage.name)
-        computed += entry.computed
-        seconds += entry.seconds if entry.computed else 0.0
+        producers |= dict.fromkeys(entry.content["streams"], stage.name)
+        if entry.computed:
+            num_computed += 1
+            seconds += entry.seconds
         notes += [note for note in (entry.remark, entry.content["note"], entry.content.get("refusal")) if note]
         notes += entry.content.get("cautions", ())
         entries.append(entry)
         if entry.content.get("refusal"):
             break
-    now = replace(now, assessment=_gather_assessment(case, entries))
-    return Prepared(now, computed, seconds, tuple(notes), keys)
+    current_case = replace(current_case, assessment=_gather_assessment(case, entries))
+    return PreparedCase(current_case, num_computed, seconds, tuple(notes), keys)
 
 
 def _gather_assessment(recording: Case, entries: Sequence[Entry]) -> Assessment | None:
-    """Join what the stages have found out. Entries that an earlier release has cached have only a note."""
-    contents = [entry.content for entry in entries]
-    measurements = {name: value for each in contents for name, value in each.get("measurements", {}).items()}
-    findings = [sentence for each in contents for sentence in each.get("findings", ())]
-    findings += [f"Preparation: {each['note']}." for each in contents if each["note"]]
-    refusal = next((each["refusal"] for each in contents if each.get("refusal")), "")
-    cautions = [*filter(None, [refusal]), *(sentence for each in contents for sentence in each.get("cautions", ()))]
-    display = next((str(entry.folder / _DISPLAY) for entry in entries if (entry.folder / _DISPLAY).is_file()), "")
-    values = tuple(Value(**value) for each in contents for value in each.get("values", ()))
-    tables = {name: rows for each in contents for name, rows in each.get("tables", {}).items()}
+    """Merge the results of all stages; None if they are empty. Entries of an earlier release have only a note."""
+    results = [entry.content for entry in entries]
+    measurements = {name: value for result in results for name, value in result.get("measurements", {}).items()}
+    findings = [sentence for result in results for sentence in result.get("findings", ())]
+    findings += [f"Preparation: {result['note']}." for result in results if result["note"]]
+    refusal = next((result["refusal"] for result in results if result.get("refusal")), "")
+    cautions = [refusal] if refusal else []
+    cautions += [sentence for result in results for sentence in result.get("cautions", ())]
+    display = next(
+        (str(entry.folder / _DISPLAY_FILE) for entry in entries if (entry.folder / _DISPLAY_FILE).is_file()), ""
+    )
+    values = tuple(Value(**value) for result in results for value in result.get("values", ()))
+    tables = {name: rows for result in results for name, rows in result.get("tables", {}).items()}
     if not (measurements or findings or cautions or display or tables):
         return None
     return Assessment(recording, measurements, tuple(findings), tuple(cautions), refusal, display, values, tables)
 
 
-def identity(case: Case, streams: Sequence[str], cache: Cache) -> Any:
-    """Return, as plain data, what the content of a case's streams depends on: not the location or age of files.
+def describe_content(case: Case, streams: Sequence[str], cache: Cache) -> Any:
+    """Return plain data that identify the content of a case's streams, whatever the location or age of the files.
 
-    For streams drawn or read by a function, some pictures are sampled, so that a changed function counts as new
+    For streams that a function generates or reads, a few frames are included, so that a changed function counts as new
     content.
 
     Raises:
         DataError: a file cannot be read.
     """
-    found: dict[str, Any] = {"frames": case.frames, "fps": case.fps, "times_s": case.times_s}
+    description: dict[str, Any] = {"frames": case.frames, "fps": case.fps, "times_s": case.times_s}
     if case.shown_aspect != 1:
-        found["aspect"] = case.shown_aspect
+        description["aspect"] = case.shown_aspect
     for name in streams:
         if name not in case.streams:
             raise DataError(f"It has no stream {name!r}: {', '.join(case.streams)}.")
         source = case.streams[name]
-        told = [plain(source), _READING.get(source.reader, 1)]
-        found[name] = [*told, cache.file_hashes(source.paths)]
-        if ":" in source.reader:  # a function draws them, or reads them in its own way
-            some = sorted({0, case.frames // 2, case.frames - 1})
-            drawn = read_images(source, some) if name == "video" else read_stream(source, some)
-            found[name].append(plain(np.asarray(drawn)))
-    return found
+        description[name] = [plain(source), _READER_VERSIONS.get(source.reader, 1), cache.file_hashes(source.paths)]
+        if ":" in source.reader:  # package:function, which generates the frames or reads them in a custom way
+            probe_frames = sorted({0, case.frames // 2, case.frames - 1})
+            pixels = read_images(source, probe_frames) if name == "video" else read_stream(source, probe_frames)
+            description[name].append(plain(np.asarray(pixels)))
+    return description
 
 
 def _compute_stage(
-    stage: Stage, now: Case, source: Case, details: Mapping[str, Mapping[str, Any]], device: torch.device, folder: Path
+    stage: Stage,
+    current_case: Case,
+    source: Case,
+    details: Mapping[str, Mapping[str, Any]],
+    device: torch.device,
+    folder: Path,
 ) -> Mapping[str, Any]:
     """Compute the result of a stage into a folder."""
-    work = Work(case=now, source=source, details=dict(details), folder=folder, device=device)
-    made = stage.run(work)
-    if made.display:
-        write_json(folder / _DISPLAY, made.display)
-    if (missing := set(stage.provides) - set(work.written)) and not made.refusal:
+    work = Work(case=current_case, source=source, details=dict(details), folder=folder, device=device)
+    result = stage.run(work)
+    if result.display:
+        write_json(folder / _DISPLAY_FILE, result.display)
+    missing = set(stage.provides) - set(work.written)
+    if missing and not result.refusal:
         raise DataError(f"The stage {stage.name} wrote no {', '.join(sorted(missing))}.")
-    times = work.times_s() if made.frames is not None else []
+    times = work.times_s() if result.frames is not None else []
     return {
         "streams": work.written,
-        "frames": made.frames,
-        "times_s": [times[frame] for frame in made.frames or ()],
-        **{name: getattr(made, name) for name in _REPORTED},
-        "measurements": {**made.measurements, **made.measured.columns},
-        "findings": [*made.findings, *made.measured.sentences],
-        "values": [asdict(value) for value in made.measured.values],
-        "tables": made.measured.tables,
+        "frames": result.frames,
+        "times_s": [times[frame] for frame in result.frames or ()],
+        **{name: getattr(result, name) for name in _COPIED_FIELDS},
+        "measurements": {**result.measurements, **result.measured.columns},
+        "findings": [*result.findings, *result.measured.sentences],
+        "values": [asdict(value) for value in result.measured.values],
+        "tables": result.measured.tables,
     }
 
 
-def _after(case: Case, entry: Entry) -> Case:
-    """Return the case with the result of a stage."""
+def _apply_entry(case: Case, entry: Entry) -> Case:
+    """Return the case with the streams, and any frame selection, of a stage's cached result."""
     streams = {
         name: Source(
-            reader=stored.POINTS_READER if each["kind"] == "points" else stored.READER,
-            paths=(str(entry.folder / each["file"]),),
-            kind=each["kind"],
+            reader=stored.POINTS_READER if stream["kind"] == "points" else stored.READER,
+            paths=(str(entry.folder / stream["file"]),),
+            kind=stream["kind"],
         )
-        for name, each in entry.content["streams"].items()
+        for name, stream in entry.content["streams"].items()
     }
     frames = entry.content["frames"]
     if frames is None:

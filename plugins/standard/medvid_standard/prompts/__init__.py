@@ -1,1 +1,1 @@
-"""Prompts of a user: read from a file, and followed through a video."""
+"""Point, box and mask prompts for segmentation: reading them from a file, and propagating them through a video."""

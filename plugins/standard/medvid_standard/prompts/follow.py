@@ -1,4 +1,4 @@
-"""Follow what a user points at through a whole video, for models with prompts (`medvid_standard.prompts.read`)."""
+"""Propagation of a user's prompts through a whole video, window by window; see `medvid_standard.prompts.read`."""
 
 from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, field
@@ -20,13 +20,13 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.prompts.read import ModelPrompt, Prompt, from_mask, read_prompts
 
-_TOGETHER = 16
-"""Masks that are read at once."""
+_MASK_CHUNK_SIZE = 16
+"""The number of masks that are read at once."""
 
 
 @dataclass(frozen=True)
 class Prompted:
-    """The prompts of one video, and what is doubtful about them, see `Case.notes`."""
+    """The prompts of one video, with any warnings about them as ``notes`` (see `Case.notes`)."""
 
     prompts: tuple[Prompt, ...]
     notes: tuple[str, ...] = field(default=(), kw_only=True)
@@ -43,63 +43,84 @@ class Prompted:
         nearest frame of the previous window: first back to the beginning of the video, then forward to its end.
         """
         starts = windows.starts(case.frames)
-        first = min(self.frames, default=0)
-        home = next(place for place, start in enumerate(starts) if first in _frames(start, case, windows.clips))
-        by_frame: dict[int, list[tuple[int, Prompt]]] = {}
+        first_prompted_frame = min(self.frames, default=0)
+        anchor = next(  # the index of the window that runs first
+            index
+            for index, start in enumerate(starts)
+            if first_prompted_frame in _list_window_frames(start, case, windows.clips)
+        )
+        prompts_by_frame: dict[int, list[tuple[int, Prompt]]] = {}
         for order, prompt in enumerate(self.prompts):
-            by_frame.setdefault(prompt.frame, []).append((order, prompt))
+            prompts_by_frame.setdefault(prompt.frame, []).append((order, prompt))
         labels: set[int] = set()  # the classes prompted so far
-        found: dict[int, Tensor] = {}
-        for place in (*range(home, -1, -1), *range(home + 1, len(starts))):
-            start = starts[place]
+        logits_by_window: dict[int, Tensor] = {}
+        for index in (*range(anchor, -1, -1), *range(anchor + 1, len(starts))):
+            start = starts[index]
             windows.watch(start, case.frames)
             sample = windows.read(case, start)
-            frames = _frames(start, case, windows.clips)
+            frames = _list_window_frames(start, case, windows.clips)
             size = sample["video"].shape[-2:]
-            for prompt in self.prompts if place == home else ():
-                prompt.check(*sample["source_size"].tolist())
-            within = sorted(pair for frame in set(frames) for pair in by_frame.get(frame, ()))
-            own = [p.to_model(frames.index(p.frame), sample["affine"], size) for _, p in within]
-            neighbour = place + 1 if place < home else place - 1
-            if place != home:
-                there = _frames(starts[neighbour], case, windows.clips)
-                carried = _carried(found[neighbour], output, there, frames, labels)
-                here = {(prompt["class"], prompt["frame"]) for prompt in own}
-                own += [prompt for prompt in carried if (prompt["class"], prompt["frame"]) not in here]
-            labels |= {prompt["class"] for prompt in own}
+            if index == anchor:
+                for prompt in self.prompts:
+                    prompt.check(*sample["source_size"].tolist())
+
+            user_prompts = sorted(pair for frame in set(frames) for pair in prompts_by_frame.get(frame, ()))
+            model_prompts = [
+                prompt.to_model(frames.index(prompt.frame), sample["affine"], size) for _, prompt in user_prompts
+            ]
+            if index != anchor:
+                neighbour = index + 1 if index < anchor else index - 1
+                neighbour_frames = _list_window_frames(starts[neighbour], case, windows.clips)
+                carried = _make_carried_prompts(logits_by_window[neighbour], output, neighbour_frames, frames, labels)
+                prompted = {(prompt["class"], prompt["frame"]) for prompt in model_prompts}
+                model_prompts += [prompt for prompt in carried if (prompt["class"], prompt["frame"]) not in prompted]
+            labels |= {prompt["class"] for prompt in model_prompts}
+
             with torch.inference_mode():
-                outputs = model(to_device(collate([{**sample, "prompts": own}]), windows.device))
-            found[place] = outputs[output.name][0].float()
-            if place != home:
-                found = {key: value for key, value in found.items() if key in (home, place)}
-            later = [*starts[max(place, home) + 1 : max(place, home) + 2], case.frames]
-            following = 0 if 0 < place <= home else later[0]  # 0: on the way back to the beginning
-            yield WindowBatch([start], [sample], outputs, following)
+                outputs = model(to_device(collate([{**sample, "prompts": model_prompts}]), windows.device))
+            logits_by_window[index] = outputs[output.name][0].float()
+            if index != anchor:  # only these two can still be a neighbour
+                logits_by_window = {key: logits for key, logits in logits_by_window.items() if key in (anchor, index)}
+
+            # The earliest frame that a later window can still cover.
+            next_forward_index = max(index, anchor) + 1
+            if 0 < index <= anchor:  # still on the way back to the beginning
+                next_start = 0
+            elif next_forward_index < len(starts):
+                next_start = starts[next_forward_index]
+            else:
+                next_start = case.frames
+            yield WindowBatch([start], [sample], outputs, next_start)
 
     def for_video(self, sample: Sample) -> list[ModelPrompt]:
         """Return all prompts in the pixels of a sample, for a network that follows the whole video.
 
         Raises:
-            DataError: a prompt does not fit the picture.
+            DataError: a prompt does not fit the frame.
         """
-        found = []
+        model_prompts = []
         for prompt in self.prompts:
             prompt.check(*sample["source_size"].tolist())
-            found.append(prompt.to_model(prompt.frame, sample["affine"], sample["video"].shape[-2:]))
+            model_prompts.append(prompt.to_model(prompt.frame, sample["affine"], sample["video"].shape[-2:]))
             if prompt.mask is not None:
-                found[-1]["mask"] = found[-1]["mask"].bool()  # all are held at once
-        return found
+                model_prompts[-1]["mask"] = model_prompts[-1]["mask"].bool()  # all are held at once
+        return model_prompts
 
 
 def read(path: Path, cases: Sequence[Case], output: OutputSpec) -> dict[str, Prompted]:
     """Read a file of prompts; return those of each case that has any. Raises the errors of `read_prompts`."""
     notes: dict[str, str] = {}
-    found = read_prompts(path, cases, output, notes=notes)
-    return {name: Prompted(prompts, notes=(notes[name],) if name in notes else ()) for name, prompts in found.items()}
+    prompts_by_case = read_prompts(path, cases, output, notes=notes)
+    return {
+        case_id: Prompted(prompts, notes=(notes[case_id],) if case_id in notes else ())
+        for case_id, prompts in prompts_by_case.items()
+    }
 
 
 def annotated(case: Case, kind: str) -> Prompted | None:
-    """Return a point, box or mask for each class, in the first annotated frame that shows it; None without masks.
+    """Simulate prompts from a case's masks: a point, box or mask per class, in the first frame that shows it.
+
+    The result is None if the case has no masks.
 
     Raises:
         DataError: a frame cannot be read.
@@ -108,23 +129,28 @@ def annotated(case: Case, kind: str) -> Prompted | None:
         return None
     frames = range(case.frames) if case.labelled is None else case.labelled
     size = image_size(case.streams["video"])
-    found: dict[int, Prompt] = {}
-    for some in batched(frames, _TOGETHER, strict=False):
-        for frame, mask in zip(some, read_case_masks(case, some, size)[0], strict=True):
-            if set(np.bincount(mask.ravel()).nonzero()[0].tolist()) - {0, UNLABELLED, *found}:
+    prompt_by_label: dict[int, Prompt] = {}
+    for chunk in batched(frames, _MASK_CHUNK_SIZE, strict=False):
+        for frame, mask in zip(chunk, read_case_masks(case, chunk, size)[0], strict=True):
+            labels_in_frame = set(np.bincount(mask.ravel()).nonzero()[0].tolist())
+            if labels_in_frame - {0, UNLABELLED, *prompt_by_label}:
                 for prompt in from_mask(mask, frame, kind):
-                    found.setdefault(prompt.label, prompt)
-    return Prompted(tuple(found.values()))
+                    prompt_by_label.setdefault(prompt.label, prompt)
+    return Prompted(tuple(prompt_by_label.values()))
 
 
-def _frames(start: int, case: Case, clips: ClipPlan) -> list[int]:
-    """Source frames of a window; frames that are only repeated are -1."""
+def _list_window_frames(start: int, case: Case, clips: ClipPlan) -> list[int]:
+    """Return the source frames of a window, with -1 for padding."""
     indices, real = clips.window(case, start)
     return [int(index) if is_real else -1 for index, is_real in zip(indices, real, strict=True)]
 
 
-def _carried(
-    found: Tensor, output: OutputSpec, there: Sequence[int], here: Sequence[int], labels: Set[int]
+def _make_carried_prompts(
+    neighbour_logits: Tensor,
+    output: OutputSpec,
+    neighbour_frames: Sequence[int],
+    window_frames: Sequence[int],
+    labels: Set[int],
 ) -> list[ModelPrompt]:
     """Return a neighbouring window's prediction for each class as prompts, at the nearest frames of the two.
 
@@ -132,14 +158,19 @@ def _carried(
     that frame's logits [K,h,w] as ``neighbour``, so that a model can treat the seam like any step to a next frame.
 
     Args:
-        found: logits of the neighbour, [T,K,h,w].
-        output: what they stand for.
-        there: its source frames.
-        here: source frames of the prompted window.
+        neighbour_logits: logits of the neighbouring window, [T,K,h,w].
+        output: the segmentation output that they belong to.
+        neighbour_frames: its source frames.
+        window_frames: source frames of the prompted window.
         labels: the classes.
     """
-    pairs = [(abs(a - b), i, j) for i, a in enumerate(here) for j, b in enumerate(there) if a >= 0 and b >= 0]
+    pairs = [
+        (abs(window_frame - neighbour_frame), window_index, neighbour_index)
+        for window_index, window_frame in enumerate(window_frames)
+        for neighbour_index, neighbour_frame in enumerate(neighbour_frames)
+        if window_frame >= 0 and neighbour_frame >= 0
+    ]
     distance, frame, nearest = min(pairs)
-    classes = to_classes(task_of(output).activate(found[None, nearest : nearest + 1])[0])[0].cpu()
-    hint = {"neighbour": found[nearest].cpu()} if distance else {}
+    classes = to_classes(task_of(output).activate(neighbour_logits[None, nearest : nearest + 1])[0])[0].cpu()
+    hint = {"neighbour": neighbour_logits[nearest].cpu()} if distance else {}
     return [{"class": label, "frame": frame, "mask": (classes == label).float(), **hint} for label in sorted(labels)]

@@ -1,4 +1,4 @@
-"""Prompts: what a user points at in a video, for models that accept prompts (``ModelSpec.prompts``).
+"""Point, box and mask prompts, and their file format, for models that accept them (``ModelSpec.prompts``).
 
 A file of prompts is JSON, with coordinates in pixels of the source, (x, y) from the centre of the top left pixel::
 
@@ -8,7 +8,7 @@ A file of prompts is JSON, with coordinates in pixels of the source, (x, y) from
       {"case": "patient2", "frame": 12, "class": "lv", "mask": "patient2_frame12.png"}
     ]}
 
-``labels`` says which points lie inside (1) or outside (0); without it, all are inside. A box is left, top, right,
+``labels`` marks the points as inside (1) or outside (0); without it, all are inside. A box is left, top, right,
 bottom; a mask is an image of the source's size, stored next to the file, where every pixel above 0 belongs to the
 class. ``case`` is the name of the video without its ending, and may be omitted if there is only one video; ``class``
 may be omitted if the model has only one. Boxes, points and masks of one frame and class may be combined.
@@ -37,7 +37,7 @@ from medvid_core.specs import OutputSpec
 from medvid_standard import limits
 from medvid_standard.datasets.coordinates import is_fraction, is_inside, may_be_percent, why_outside
 from medvid_standard.datasets.tables import respell_path
-from medvid_standard.prompts.file import Videos, entries_in, number, numbers
+from medvid_standard.prompts.file import CaseLookup, parse_number, parse_numbers, read_prompt_entries
 
 ModelPrompt = dict[str, Any]
 """A prompt as passed to models: ``class`` (int), ``frame`` (int, in the clip) and any of ``points`` float [N,2],
@@ -65,25 +65,26 @@ class Prompt:
     mask: Array | None = None
 
     @property
-    def places(self) -> tuple[Point, ...]:
+    def coordinates(self) -> tuple[Point, ...]:
         """Its points and the corners of its box."""
-        return (*self.points, *((self.box[:2], self.box[2:]) if self.box is not None else ()))
+        box_corners = () if self.box is None else (self.box[:2], self.box[2:])
+        return (*self.points, *box_corners)
 
     def check(self, height: int, width: int) -> None:
-        """Refuse a prompt that points beyond the picture.
+        """Check that the prompt fits a frame of this size.
 
         Raises:
-            DataError: a mask of another size, or a point or a side of the box outside the picture.
+            DataError: a mask of another size, or a point or a side of the box outside the frame.
         """
-        what = f"The prompt of class {self.label} on frame {self.frame}"
+        subject = f"The prompt of class {self.label} on frame {self.frame}"
         if self.mask is not None and self.mask.shape != (height, width):
             rows, columns = self.mask.shape
-            raise DataError(f"{what}: its mask is {columns} x {rows} pixels, the video {width} x {height}.")
-        for x, y in self.places:
+            raise DataError(f"{subject}: its mask is {columns} x {rows} pixels, the video {width} x {height}.")
+        for x, y in self.coordinates:
             if not is_inside((x, y), (height, width)):
                 raise DataError(
-                    f"{what}: ({x:g}, {y:g}) lies outside the video, which has {width} x {height} pixels. "
-                    + why_outside(self.places, (height, width))
+                    f"{subject}: ({x:g}, {y:g}) lies outside the video, which has {width} x {height} pixels. "
+                    + why_outside(self.coordinates, (height, width))
                 )
 
     def to_model(self, frame: int, affine: Tensor, size: Sequence[int]) -> ModelPrompt:
@@ -94,28 +95,28 @@ class Prompt:
             affine: [3,3], source → clip pixel coordinates.
             size: height and width of the clip.
         """
-        found: ModelPrompt = {"class": self.label, "frame": frame}
+        model_prompt: ModelPrompt = {"class": self.label, "frame": frame}
         if self.points:
-            found["points"] = _moved(self.points, affine)
-            found["labels"] = torch.tensor([int(inside) for inside in self.positive])
+            model_prompt["points"] = _transform_points(self.points, affine)
+            model_prompt["labels"] = torch.tensor([int(inside) for inside in self.positive])
         if self.box is not None:
-            corners = _moved([(x, y) for x in self.box[::2] for y in self.box[1::2]], affine)
-            found["box"] = torch.cat([corners.amin(0), corners.amax(0)])
+            corners = _transform_points([(x, y) for x in self.box[::2] for y in self.box[1::2]], affine)
+            model_prompt["box"] = torch.cat([corners.amin(0), corners.amax(0)])
         if self.mask is not None:
             mask = torch.from_numpy(self.mask.astype(np.float32))[None, None]
             crop = crop_box(affine, size, (self.mask.shape[0], self.mask.shape[1]))
             if crop is None:  # the video was turned or padded for the network
                 grid = make_grid(affine.inverse(), size, self.mask.shape)[None]
-                found["mask"] = F.grid_sample(mask, grid, "nearest", align_corners=False)[0, 0]
+                model_prompt["mask"] = F.grid_sample(mask, grid, "nearest", align_corners=False)[0, 0]
             else:
-                found["mask"] = F.interpolate(crop.cut(mask), size=tuple(size), mode="nearest-exact")[0, 0]
-        return found
+                model_prompt["mask"] = F.interpolate(crop.cut(mask), size=tuple(size), mode="nearest-exact")[0, 0]
+        return model_prompt
 
 
-def _moved(points: Sequence[Sequence[float]], affine: Tensor) -> Tensor:
-    """Points [N,2] in pixels of the clip."""
-    x = torch.tensor([[*point, 1.0] for point in points], dtype=torch.float32)
-    return (x @ affine.T)[:, :2]
+def _transform_points(points: Sequence[Sequence[float]], affine: Tensor) -> Tensor:
+    """Return points of the source [N,2] in pixels of the clip."""
+    homogeneous = torch.tensor([[*point, 1.0] for point in points], dtype=torch.float32)
+    return (homogeneous @ affine.T)[:, :2]
 
 
 def read_prompts(
@@ -127,47 +128,51 @@ def read_prompts(
         path: the JSON file.
         cases: the videos it refers to.
         output: the masks it refers to.
-        notes: receives, by case, what is doubtful about its prompts.
+        notes: receives, by case, a warning about its prompts.
 
     Returns:
         The prompts of each case that has any.
 
     Raises:
         DataError: the file is missing or not such JSON, or a prompt names a case, class or frame that does not exist,
-            or does not fit the picture.
+            or does not fit the frame.
     """
-    videos, masks = Videos(cases), dict[str, Array]()
-    gathered: dict[str, dict[tuple[int, int], _Parts]] = {}
-    for place, content in enumerate(entries_in(path)):
-        entry = _Entry(content, f"{path}, prompt {place}")
-        case = videos.named(entry.content.get("case"), entry.where)
-        key = entry.frame(case), entry.label(output)
-        parts = gathered.setdefault(case.case_id, {}).setdefault(key, _Parts())
-        parts.add(entry.points(), entry.box(), entry.mask(path.parent, masks), entry.where)
-    found = {name: tuple(parts.prompt(*key) for key, parts in of_case.items()) for name, of_case in gathered.items()}
-    for name, prompts in found.items():
+    videos = CaseLookup(cases)
+    masks_by_path: dict[str, Array] = {}
+    builders_by_case: dict[str, dict[tuple[int, int], _PromptBuilder]] = {}
+    for index, content in enumerate(read_prompt_entries(path)):
+        entry = _Entry(content, f"{path}, prompt {index}")
+        case = videos.find_case(entry.content.get("case"), entry.where)
+        frame_and_label = (entry.parse_frame(case), entry.parse_label(output))
+        builder = builders_by_case.setdefault(case.case_id, {}).setdefault(frame_and_label, _PromptBuilder())
+        builder.add(entry.parse_points(), entry.parse_box(), entry.read_mask(path.parent, masks_by_path), entry.where)
+    prompts_by_case = {
+        name: tuple(builder.build(frame, label) for (frame, label), builder in builders.items())
+        for name, builders in builders_by_case.items()
+    }
+    for name, prompts in prompts_by_case.items():
         try:
             size = image_size(videos.cases[name].streams["video"])
-        except DataError:  # prediction names the damaged video, and goes on with the others
+        except DataError:  # prediction reports the damaged video, and goes on with the others
             continue
         try:
             for prompt in prompts:
                 prompt.check(*size)
         except DataError as error:
             raise DataError(f"{path}, case {name}: {error}") from None
-        if notes is not None and may_be_percent([place for prompt in prompts for place in prompt.places], size):
+        if notes is not None and may_be_percent([point for prompt in prompts for point in prompt.coordinates], size):
             notes[name] = "no prompt has an x or y above 100: they must be pixels, not percent of width and height"
-    return found
+    return prompts_by_case
 
 
 _Box = tuple[float, float, float, float]
 _KEYS = ("case", "frame", "class", "points", "labels", "box", "mask")
-_PIXELS = "Give pixels of the video, not fractions of its width and height."
+_PIXELS_ADVICE = "Give pixels of the video, not fractions of its width and height."
 
 
 @dataclass
-class _Parts:
-    """All that a file says about one class in one frame: models accept only one prompt for it."""
+class _PromptBuilder:
+    """Merges all entries of a file for one class in one frame, because models accept only one prompt for it."""
 
     points: dict[Point, bool] = field(default_factory=dict)
     box: _Box | None = None
@@ -184,96 +189,109 @@ class _Parts:
                 f"{where}: its class has more than {limits.PROMPT_POINTS:,} points in this frame, which is the limit. "
                 "Give a mask instead."
             )
-        for what, first, second in (("box", self.box, box), ("mask", self.mask, mask)):
+        for kind, first, second in (("box", self.box, box), ("mask", self.mask, mask)):
             if first is not None and second is not None:
-                raise DataError(f"{where} gives a second {what} for its class and frame. Leave one out.")
-        self.box, self.mask = self.box or box, self.mask if mask is None else mask
+                raise DataError(f"{where} gives a second {kind} for its class and frame. Leave one out.")
+        self.box = self.box or box
+        if mask is not None:
+            self.mask = mask
 
-    def prompt(self, frame: int, label: int) -> Prompt:
-        points, positive = tuple(self.points), tuple(self.points.values())
+    def build(self, frame: int, label: int) -> Prompt:
+        points = tuple(self.points)
+        positive = tuple(self.points.values())
         return Prompt(frame=frame, label=label, points=points, positive=positive, box=self.box, mask=self.mask)
 
 
 class _Entry:
-    """One entry of a file, and its name in error messages."""
+    """A validating parser of one entry of a file of prompts; ``where`` locates the entry in error messages."""
 
     def __init__(self, content: Any, where: str) -> None:
         if not isinstance(content, Mapping):
             raise DataError(f"{where} must be an object with {', '.join(_KEYS)}.")
-        self.content, self.where = content, where
+        self.content = content
+        self.where = where
         for key in content:
             if key not in _KEYS:
-                sized = key.lower() in ("bbox", "xywh", "width", "height")
-                hint = " A box is [left, top, right, bottom], not x, y, width, height." if sized else ""
+                suggests_xywh = key.lower() in ("bbox", "xywh", "width", "height")
+                hint = " A box is [left, top, right, bottom], not x, y, width, height." if suggests_xywh else ""
                 hint = hint or did_you_mean(key.lower(), _KEYS)
                 raise DataError(f"{where}: unknown key {key!r}.{hint} Known: {', '.join(_KEYS)}.")
 
-    def _shown(self, key: str) -> str:
+    def _format_value(self, key: str) -> str:
         return f"{self.where}: {key}={reprlib.repr(self.content.get(key))}"
 
-    def frame(self, case: Case) -> int:
-        frame = number(self.content.get("frame"))
+    def parse_frame(self, case: Case) -> int:
+        frame = parse_number(self.content.get("frame"))
         if frame is None or not frame.is_integer() or not 0 <= frame < case.frames:
             raise DataError(
-                f"{self._shown('frame')} must be from 0 to {case.frames - 1}: the number of a frame, counted from 0."
+                f"{self._format_value('frame')} must be from 0 to {case.frames - 1}: the number of a frame, counted "
+                "from 0."
             )
         return int(frame)
 
-    def label(self, output: OutputSpec) -> int:
+    def parse_label(self, output: OutputSpec) -> int:
         names = output.classes if len(output.classes) == 1 else output.classes[1:]
         name = self.content.get("class", names[0] if len(names) == 1 else None)
-        if name is None or (known := respell(str(name), names)) not in names:
+        class_name = None if name is None else respell(str(name), names)
+        if class_name is None or class_name not in names:
             hint = did_you_mean(str(name)[:200], names)
-            raise DataError(f"{self._shown('class')} must be one of {', '.join(names)}.{hint}")
-        return names.index(known) + 1
+            raise DataError(f"{self._format_value('class')} must be one of {', '.join(names)}.{hint}")
+        return names.index(class_name) + 1
 
-    def points(self) -> list[tuple[Point, bool]]:
+    def parse_points(self) -> list[tuple[Point, bool]]:
         """Return each point, and whether it lies inside."""
         rows = self.content.get("points", [])
-        points = [(pair[0], pair[1]) for row in rows if (pair := numbers(row, 2))] if isinstance(rows, list) else None
-        if points is None or len(points) < len(rows):
+        pairs = [parse_numbers(row, 2) for row in rows] if isinstance(rows, list) else None
+        if pairs is None or not all(pairs):
             raise DataError(f"{self.where}: points must be a list of [x, y]: finite numbers, decimals with a point.")
+        points = [(pair[0], pair[1]) for pair in pairs if pair]
         if any(map(is_fraction, points)):
-            raise DataError(f"{self._shown('points')} has a point inside the first pixel. {_PIXELS}")
+            raise DataError(f"{self._format_value('points')} has a point inside the first pixel. {_PIXELS_ADVICE}")
         labels = self.content.get("labels", [1] * len(points))
-        inside = [each if isinstance(each, bool) else number(each) for each in labels] if type(labels) is list else None
-        if inside is None or len(inside) != len(points) or any(each not in (0, 1) for each in inside):
+        flags = None
+        if type(labels) is list:
+            flags = [label if isinstance(label, bool) else parse_number(label) for label in labels]
+        if flags is None or len(flags) != len(points) or any(flag not in (0, 1) for flag in flags):
             raise DataError(f"{self.where}: labels must be 1 (inside) or 0 (outside) for each of the points.")
-        return list(zip(points, map(bool, inside), strict=True))
+        return list(zip(points, map(bool, flags), strict=True))
 
-    def box(self) -> _Box | None:
+    def parse_box(self) -> _Box | None:
         if self.content.get("box") is None:
             return None
-        if (box := numbers(self.content["box"], 4)) is None:
-            raise DataError(f"{self._shown('box')} must be left, top, right, bottom: four finite numbers.")
+        box = parse_numbers(self.content["box"], 4)
+        if box is None:
+            raise DataError(f"{self._format_value('box')} must be left, top, right, bottom: four finite numbers.")
         left, top, right, bottom = box
         if max(box) <= 1 or (max(box) < 2 and max(right - left, bottom - top) < 1):
-            raise DataError(f"{self._shown('box')} lies inside the first pixel. {_PIXELS}")
+            raise DataError(f"{self._format_value('box')} lies inside the first pixel. {_PIXELS_ADVICE}")
         if left >= right or top >= bottom:
             if min(right, bottom) <= 0:
-                raise DataError(f"{self._shown('box')} is empty. If the object is absent, leave this prompt out.")
+                raise DataError(
+                    f"{self._format_value('box')} is empty. If the object is absent, leave this prompt out."
+                )
             raise DataError(
-                f"{self._shown('box')} must be left, top, right, bottom. If its corners are swapped, put the upper "
-                f"left first; if it is x, y, width, height, write [{left:g}, {top:g}, {left + right:g}, "
+                f"{self._format_value('box')} must be left, top, right, bottom. If its corners are swapped, put the "
+                f"upper left first; if it is x, y, width, height, write [{left:g}, {top:g}, {left + right:g}, "
                 f"{top + bottom:g}]."
             )
         return left, top, right, bottom
 
-    def mask(self, folder: Path, known: dict[str, Array]) -> Array | None:
-        """Return the mask; ``known`` keeps those that have been read, by their files."""
-        if (name := self.content.get("mask")) is None:
+    def read_mask(self, folder: Path, masks_by_path: dict[str, Array]) -> Array | None:
+        """Return the entry's mask, if it has one; ``masks_by_path`` caches those that have been read."""
+        name = self.content.get("mask")
+        if name is None:
             return None
-        if not isinstance(name, str) or min(name, default="") < " ":
-            raise DataError(f"{self._shown('mask')} must be the path of an image, with / between folders.")
+        if not isinstance(name, str) or min(name, default="") < " ":  # empty, or with a control character
+            raise DataError(f"{self._format_value('mask')} must be the path of an image, with / between folders.")
         path = os.path.realpath(folder / respell_path(folder, name))
-        if path not in known:
+        if path not in masks_by_path:
             try:
-                known[path] = read_masks(Source(reader="frames", paths=(path,), nonzero=True), [0])[0] == 1
+                masks_by_path[path] = read_masks(Source(reader="frames", paths=(path,), nonzero=True), [0])[0] == 1
             except DataError as error:
                 raise DataError(f"{self.where}: the mask {name} cannot be read: {error}") from error
-            if not known[path].any():
+            if not masks_by_path[path].any():
                 raise DataError(f"{self.where}: the mask {name} is empty: no pixel of it is above 0.")
-        return known[path]
+        return masks_by_path[path]
 
 
 def from_mask(mask: Array, frame: int, kind: str) -> tuple[Prompt, ...]:

@@ -1,4 +1,8 @@
-"""Tasks with an answer for each video: classes, grades, labels and numbers."""
+"""Video-level tasks: classification, ordinal grading, multilabel classification and regression.
+
+Each class implements `medvid_core.tasks.Task`, which documents the methods: how a task's targets are validated, how raw
+network outputs become predictions, and how these appear in ``cases.csv`` and in the report.
+"""
 
 import math
 from collections.abc import Collection, Mapping, Sequence
@@ -20,9 +24,10 @@ from medvid_core.tasks import Cells, Task, ends, index, numbers
 if TYPE_CHECKING:
     from torch import Tensor
 
-_LOWEST, _HIGHEST = 2.0**-150, 1 - 2.0**-25
-"""In float64, the probabilities that float32 just rounds to 0 and 1."""
-_MOST_NUMBERS = 4
+# The smallest and the largest probability, in float64, that float32 just rounds to 0 and 1. Logits are clamped to them.
+_MIN_PROBABILITY = 2.0**-150
+_MAX_PROBABILITY = 1 - 2.0**-25
+_MAX_REPORTED_NUMBERS = 4
 """At most this many numbers of an output have columns in the report; all are in ``cases.csv``."""
 
 
@@ -33,7 +38,7 @@ class Classification(Task):
     name = "classification"
     exclusive = True
     fit_meaning = "the probability given to the true class"
-    # not fooled by a frequent class, and defined whichever classes the cases contain
+    # Balanced accuracy comes first: it is robust to class imbalance, and defined whichever classes the cases contain.
     metrics: tuple[str, ...] = ("balanced-accuracy", "accuracy", "f1", "auroc", "average-precision")
 
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:
@@ -43,7 +48,7 @@ class Classification(Task):
         return (output.classes[int(np.asarray(case.targets[output.name]))],)
 
     def list_findings(self, output: OutputSpec) -> tuple[str, ...]:
-        """Of two classes, leave out the healthy one, if their names tell which that is."""
+        """Return the classes to report. Of two, omit the healthy one, if their names show which that is."""
         labels = self.labels(output)
         if labels != output.classes or len(labels) != 2 or rate_health(labels[0]) == rate_health(labels[1]):
             return labels
@@ -54,13 +59,13 @@ class Classification(Task):
         return raw.softmax(-1)
 
     def logits(self, predicted: Tensor) -> Tensor:
-        """Return the logarithms."""
-        return predicted.clamp(min=_LOWEST).log()
+        """Return the log-probabilities."""
+        return predicted.clamp(min=_MIN_PROBABILITY).log()
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
-        """Return the logarithm of the share of each class."""
-        shares = np.bincount(known.astype(int), minlength=len(output.classes)) + 1e-6
-        logarithms: Floats = np.log(shares / shares.sum())
+        """Return the logits of the best constant prediction: the log-frequency of each class."""
+        counts = np.bincount(known.astype(int), minlength=len(output.classes)) + 1e-6
+        logarithms: Floats = np.log(counts / counts.sum())
         return logarithms
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
@@ -68,11 +73,13 @@ class Classification(Task):
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
         """Return ``true/<output>``, ``predicted/<output>`` by name, and ``p/<output>/<class>``."""
-        name, predicted, true = output.name, case.predicted[output.name], case.true.get(output.name)
-        chosen = int(self.decide(case.get_weighted(name)))
+        name = output.name
+        predicted = case.predicted[name]
+        true = case.true.get(name)
+        predicted_class = int(self.decide(case.get_weighted(name)))
         return {
             f"true/{name}": "" if true is None else output.classes[int(true)],
-            f"predicted/{name}": "" if np.isnan(predicted).all() else output.classes[chosen],
+            f"predicted/{name}": "" if np.isnan(predicted).all() else output.classes[predicted_class],
             **{f"p/{name}/{label}": float(p) for label, p in zip(self.labels(output), predicted, strict=True)},
             **_list_weighted(output, case),
         }
@@ -84,29 +91,31 @@ class Classification(Task):
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return the predicted class with its probability, and the true one."""
-        predicted, known = self.cells(output, self.columns(output, case))[::-1]
-        return [f"{output.name}: {predicted}{'' if known == UNDEFINED else f', truly {known}'}"]
+        true, predicted = self.cells(output, self.columns(output, case))
+        truth_text = "" if true == UNDEFINED else f", truly {true}"
+        return [f"{output.name}: {predicted}{truth_text}"]
 
     def heads(self, output: OutputSpec, of: str) -> list[str]:
-        """Return the labels of ground truth and prediction."""
+        """Return the report's column headers for ground truth and prediction."""
         return [f"true{of}", f"predicted{of}"]
 
     def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
         """Return the true class, and the predicted one with its probability."""
-        chosen = str(row.get(f"predicted/{output.name}") or UNDEFINED)
-        sure = row.get(f"p/{output.name}/{chosen}", math.nan)
-        known = str(row.get(f"true/{output.name}") or UNDEFINED)
-        return [known, chosen if math.isnan(sure) else f"{chosen} ({sure:.2f})"]
+        predicted_class = str(row.get(f"predicted/{output.name}") or UNDEFINED)
+        probability = row.get(f"p/{output.name}/{predicted_class}", math.nan)
+        true_class = str(row.get(f"true/{output.name}") or UNDEFINED)
+        return [true_class, predicted_class if math.isnan(probability) else f"{predicted_class} ({probability:.2f})"]
 
     def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
         """Return confusion matrix and ROC curves."""
         from medvid_standard.tasks import figures
 
-        return figures.of_classes(output, cases)
+        return figures.render_class_figures(output, cases)
 
     def about_positive(self, output: OutputSpec) -> str:
-        """Say which of two classes is positive."""
-        name, classes = output.name, output.classes
+        """Return a sentence that states which class is positive."""
+        name = output.name
+        classes = output.classes
         if len(classes) != 2:
             return f"{name}: positive is each class in turn, against all others."
         return (
@@ -120,7 +129,7 @@ class Ordinal(Classification):
 
     name = "ordinal"
     fit_meaning = "the error in grades"
-    # kappa says more, but is NaN, or always 0, if validation contains a single grade
+    # Kappa is more informative, but is NaN, or always 0, if validation contains a single grade.
     metrics = ("grade-mae", "kappa", "accuracy", "f1")
 
     def shape(self, output: OutputSpec, video: tuple[int, ...]) -> tuple[int, ...]:
@@ -137,7 +146,7 @@ class Ordinal(Classification):
 
     def logits(self, predicted: Tensor) -> Tensor:
         """Return the log odds."""
-        return predicted.clamp(_LOWEST, _HIGHEST).logit()
+        return predicted.clamp(_MIN_PROBABILITY, _MAX_PROBABILITY).logit()
 
     def decide(self, predicted: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
         """Return how many grades a case probably exceeds."""
@@ -146,13 +155,13 @@ class Ordinal(Classification):
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
         """Return the log odds of exceeding each grade."""
-        return log_odds(known, np.arange(len(output.classes) - 1))
+        return compute_log_odds(known, np.arange(len(output.classes) - 1))
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
         return -float(np.abs(self.decide(predicted) - true).mean())
 
     def about_positive(self, output: OutputSpec) -> str:
-        """Say that each grade is positive in turn."""
+        """Return a sentence that states that each grade is positive in turn."""
         return f"{output.name}: positive is each grade in turn, against all others."
 
 
@@ -163,11 +172,11 @@ class Multilabel(Task):
     name = "multilabel"
     fit_meaning = "the mean probability given to the ground truth of each label"
     several = True
-    # the field's mean average precision: rare labels have no natural threshold
+    # Mean average precision comes first, as is usual: rare labels have no natural threshold.
     metrics = ("average-precision", "auroc", "f1", "accuracy", "balanced-accuracy")
 
     def wrong_values(self, output: OutputSpec, known: Floats) -> tuple[Floats, str]:
-        """Allow 0 and 1."""
+        """Return the targets that are neither 0 nor 1, and a description of the valid values."""
         return known[(known != 0) & (known != 1)], "0 or 1"
 
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:
@@ -189,7 +198,7 @@ class Multilabel(Task):
 
     def logits(self, predicted: Tensor) -> Tensor:
         """Return the log odds."""
-        return predicted.clamp(_LOWEST, _HIGHEST).logit()
+        return predicted.clamp(_MIN_PROBABILITY, _MAX_PROBABILITY).logit()
 
     def decide(self, predicted: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
         """Return 1 for each label that is probable, [...,K]."""
@@ -197,51 +206,58 @@ class Multilabel(Task):
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
         """Return the log odds of each label."""
-        return log_odds(known, np.zeros(1))
+        return compute_log_odds(known, np.zeros(1))
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
         return float(np.where(true > 0, predicted, 1 - predicted).mean())
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
         """Return ``true/<output>/<label>`` and ``p/<output>/<label>``."""
-        name, true = output.name, case.true.get(output.name)
-        found = {}
-        for number, label in enumerate(output.classes):
-            found[f"true/{name}/{label}"] = math.nan if true is None else float(true[number])
-            found[f"p/{name}/{label}"] = float(case.predicted[name][number])
-        return found | _list_weighted(output, case)
+        name = output.name
+        true = case.true.get(name)
+        row = {}
+        for index_of_label, label in enumerate(output.classes):
+            row[f"true/{name}/{label}"] = math.nan if true is None else float(true[index_of_label])
+            row[f"p/{name}/{label}"] = float(case.predicted[name][index_of_label])
+        return row | _list_weighted(output, case)
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read probability and ground truth of each label."""
-        kinds = (numbers(row, f"{kind}/{output.name}", output.classes) for kind in ("p", "true"))
-        return next(kinds), next(kinds), None
+        predicted = numbers(row, f"p/{output.name}", output.classes)
+        true = numbers(row, f"true/{output.name}", output.classes)
+        return predicted, true, None
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return all labels with their probabilities, and the true ones."""
-        predicted, known = case.predicted[output.name], case.true.get(output.name, np.zeros(0))
+        predicted = case.predicted[output.name]
+        true = case.true.get(output.name, np.zeros(0))
         pairs = zip(output.classes, predicted, strict=True)
         labels = [f"{label} {UNDEFINED if math.isnan(p) else format(p, '.2f')}" for label, p in pairs]
-        present = [label for label, value in zip(output.classes, known, strict=False) if value > 0]
-        truly = f"; truly {', '.join(present) or 'none'}" if len(known) and not np.isnan(known).all() else ""
-        return [f"{output.name}: {', '.join(labels)}{truly}"]
+        text = f"{output.name}: {', '.join(labels)}"
+        if len(true) and not np.isnan(true).all():
+            true_labels = [label for label, value in zip(output.classes, true, strict=False) if value > 0]
+            text += f"; truly {', '.join(true_labels) or 'none'}"
+        return [text]
 
     def heads(self, output: OutputSpec, of: str) -> list[str]:
-        """Return the labels of ground truth and prediction."""
+        """Return the report's column headers for ground truth and prediction."""
         return [f"true{of}", f"predicted{of}"]
 
     def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
         """Return the true labels, and the predicted ones."""
-        deciding = "weighted" if f"weighted/{output.name}/{output.classes[0]}" in row else "p"
-        return [_present(row, f"{kind}/{output.name}", output.classes) for kind in ("true", deciding)]
+        decision_prefix = "weighted" if f"weighted/{output.name}/{output.classes[0]}" in row else "p"
+        return [
+            _format_present_labels(row, f"{kind}/{output.name}", output.classes) for kind in ("true", decision_prefix)
+        ]
 
     def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
         """Return ROC curves."""
         from medvid_standard.tasks import figures
 
-        return figures.of_labels(output, cases)
+        return figures.render_label_figures(output, cases)
 
     def about_positive(self, output: OutputSpec) -> str:
-        """Say that the presence of a label is positive."""
+        """Return a sentence that states that the presence of a label is positive."""
         return f"{output.name}: positive is the presence of each label."
 
 
@@ -252,37 +268,38 @@ class Regression(Task):
     fit_meaning = "the error"
     several = True
     numeric = True
-    # the last two if patients have a history
+    # The last two apply only if patients have earlier measurements.
     metrics = (
         *("mae", "rmse", "r2", "squared-correlation", "bland-altman", "auroc-below", "mae-low"),
         *("auroc-worsened", "c-index"),
     )
 
     def choose_metrics(self, output: OutputSpec) -> tuple[str, ...]:
-        """Leave out those with the thresholds of an ejection fraction, unless a number is one."""
+        """Return the default metrics, without those that use ejection fraction thresholds unless a target is an EF."""
         if any(map(names_ejection_fraction, (output.name, *output.classes))):
             return self.metrics
         return tuple(name for name in self.metrics if name not in ("auroc-below", "auroc-worsened"))
 
     def shrink(self, output: OutputSpec, values: Tensor, fit: Any, batch: Mapping[str, Any]) -> dict[str, Tensor]:
-        """Move the numbers towards their baseline, and give a forecast its interval."""
+        """Shrink the predictions towards their baseline, and add a prediction interval to a forecast."""
         from medvid_standard.tasks.shrinking import shrink
 
         return shrink(output, values, fit, batch)
 
     def wrong_values(self, output: OutputSpec, known: Floats) -> tuple[Floats, str]:
-        """Allow finite numbers."""
+        """Return the targets that are not finite, and a description of the valid values."""
         return known[~np.isfinite(known)], "a finite number"
 
     def classes(self, output: OutputSpec) -> tuple[str, ...]:
-        """Return none."""
+        """Return no classes: regression has none."""
         return ()
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
         """Return the mean of each number."""
         count = len(output.classes)
         values = known.reshape(len(known), -1)
-        return np.broadcast_to(np.nanmean(values, 0) if len(values) else np.zeros(count), (count,)).copy()
+        means = np.nanmean(values, 0) if len(values) else np.zeros(count)
+        return np.broadcast_to(means, (count,)).copy()
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
         return -float(np.abs(predicted - true).mean())
@@ -291,18 +308,21 @@ class Regression(Task):
         """Return ``true/``, ``predicted/`` for every number; for a forecast, also ``last/`` and its interval."""
         from medvid_core.inference.running import INTERVAL
 
-        name, true, last = output.name, case.true.get(output.name), case.last.get(output.name)
-        found: dict[str, Any] = {}
-        for number, end in enumerate(ends(output)):
-            found[f"true/{end}"] = math.nan if true is None else float(true[number])
-            found[f"predicted/{end}"] = float(case.predicted[name][number])
+        name = output.name
+        true = case.true.get(name)
+        last = case.last.get(name)
+        row: dict[str, Any] = {}
+        for target_index, suffix in enumerate(ends(output)):
+            row[f"true/{suffix}"] = math.nan if true is None else float(true[target_index])
+            row[f"predicted/{suffix}"] = float(case.predicted[name][target_index])
             if last is not None:
-                found[f"last/{end}"] = float(last[number])
+                row[f"last/{suffix}"] = float(last[target_index])
             if name + INTERVAL in case.predicted:
-                found[f"lower/{end}"], found[f"upper/{end}"] = case.predicted[name + INTERVAL].tolist()
-            if doubt := _doubt(output, number, found[f"predicted/{end}"]):
-                found[IMPLAUSIBLE + end] = doubt
-        return found
+                row[f"lower/{suffix}"], row[f"upper/{suffix}"] = case.predicted[name + INTERVAL].tolist()
+            warning = _check_plausibility(output, target_index, row[f"predicted/{suffix}"])
+            if warning:
+                row[IMPLAUSIBLE + suffix] = warning
+        return row
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read predicted and true numbers."""
@@ -310,71 +330,76 @@ class Regression(Task):
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return a line for every number."""
-        found, row = [], self.columns(output, case)
-        for end in ends(output):
-            known = row[f"true/{end}"]
-            truly = "" if math.isnan(known) else f", truly {short(known)}"
-            value = row[f"predicted/{end}"]
-            found.append(f"{end}: {'no answer' if math.isnan(value) else short(value)}{_marked(row, end)}{truly}")
-        return found
+        row = self.columns(output, case)
+        lines = []
+        for suffix in ends(output):
+            true = row[f"true/{suffix}"]
+            predicted = row[f"predicted/{suffix}"]
+            truth_text = "" if math.isnan(true) else f", truly {format_short(true)}"
+            prediction_text = "no answer" if math.isnan(predicted) else format_short(predicted)
+            lines.append(f"{suffix}: {prediction_text}{_format_warning_suffix(row, suffix)}{truth_text}")
+        return lines
 
     def heads(self, output: OutputSpec, of: str) -> list[str]:
-        """Return the values of ground truth and prediction; for several numbers, those of the first."""
+        """Return the report's column headers for ground truth and prediction; of several numbers, the first few."""
         if len(output.classes) == 1:
             return [f"true{of}", f"predicted{of}"]
-        return [f"{label}, {kind}" for label in output.classes[:_MOST_NUMBERS] for kind in ("true", "predicted")]
+        return [
+            f"{label}, {kind}" for label in output.classes[:_MAX_REPORTED_NUMBERS] for kind in ("true", "predicted")
+        ]
 
     def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
         """Return true and predicted numbers."""
-        found = []
-        for end in ends(output)[:_MOST_NUMBERS]:
-            true, predicted = (as_text(row.get(f"{kind}/{end}", math.nan)) for kind in ("true", "predicted"))
-            found += [true, predicted + _marked(row, end)]
-        return found
+        cells = []
+        for suffix in ends(output)[:_MAX_REPORTED_NUMBERS]:
+            true, predicted = (as_text(row.get(f"{kind}/{suffix}", math.nan)) for kind in ("true", "predicted"))
+            cells += [true, predicted + _format_warning_suffix(row, suffix)]
+        return cells
 
     def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
-        """Return predicted against true, and the agreement."""
+        """Return the scatter plot of predicted against true, and the Bland-Altman plot."""
         from medvid_standard.tasks import figures
 
-        return figures.of_numbers(output, cases)
+        return figures.render_regression_figures(output, cases)
 
 
-def short(value: float) -> str:
-    """Return a number as shown next to a video."""
+def format_short(value: float) -> str:
+    """Format a number briefly, for display next to a video."""
     return f"{value:.1f}" if abs(value) >= 10 else f"{value:.3g}"
 
 
 def _list_weighted(output: OutputSpec, case: ScoredCase) -> dict[str, float]:
-    """Return ``weighted/<output>/<class>``, if other probabilities than the reported ones decide."""
+    """Return the columns ``weighted/<output>/<class>``, if decisions use re-weighted probabilities."""
     weighted = case.predicted.get(output.name + WEIGHTED, ())
     return {f"weighted/{output.name}/{name}": float(p) for name, p in zip(output.classes, weighted, strict=False)}
 
 
-def _present(row: Mapping[str, Any], start: str, labels: Sequence[str]) -> str:
+def _format_present_labels(row: Mapping[str, Any], prefix: str, labels: Sequence[str]) -> str:
     """Return the labels with a value above 0.5; ``–`` if none is known."""
-    values = {label: row.get(f"{start}/{label}", math.nan) for label in labels}
+    values = {label: row.get(f"{prefix}/{label}", math.nan) for label in labels}
     if all(math.isnan(value) for value in values.values()):
         return UNDEFINED
     return joined([label for label, value in values.items() if value > 0.5]) or "none"
 
 
-def log_odds(known: Floats, thresholds: npt.NDArray[Any]) -> Floats:
+def compute_log_odds(known: Floats, thresholds: npt.NDArray[Any]) -> Floats:
     """Return the log odds that values [n,...] exceed thresholds [K]; NaN exceeds nothing."""
     values = known.reshape(len(known), -1)
-    above, there = (values > thresholds).sum(0), (~np.isnan(values)).sum(0)
-    share = np.where(there > 0, above / np.maximum(there, 1), 0.5).clip(1e-6, 1 - 1e-6)
-    odds: Floats = np.log(share / (1 - share))
+    num_above = (values > thresholds).sum(0)
+    num_known = (~np.isnan(values)).sum(0)
+    fraction = np.where(num_known > 0, num_above / np.maximum(num_known, 1), 0.5).clip(1e-6, 1 - 1e-6)
+    odds: Floats = np.log(fraction / (1 - fraction))
     return odds
 
 
-def _marked(row: Mapping[str, Any], end: str) -> str:
-    """Return the words that follow a predicted number which is no measurement."""
-    doubt = row.get(IMPLAUSIBLE + end)
-    return f" ({doubt})" if doubt and isinstance(doubt, str) else ""
+def _format_warning_suffix(row: Mapping[str, Any], suffix: str) -> str:
+    """Return the warning in brackets that follows an implausible prediction; empty if there is none."""
+    warning = row.get(IMPLAUSIBLE + suffix)
+    return f" ({warning})" if warning and isinstance(warning, str) else ""
 
 
-def _doubt(output: OutputSpec, number: int, value: float) -> str:
-    """Say whether a trained model's number is impossible or unusual. Metrics count its error all the same."""
+def _check_plausibility(output: OutputSpec, target_index: int, value: float) -> str:
+    """Return why a predicted number is impossible or unusual; empty if it is not. Metrics still count its error."""
     from medvid.measuring import gate
 
-    return str(gate.learnt(output, number, value).reason) if math.isfinite(value) else ""
+    return str(gate.learnt(output, target_index, value).reason) if math.isfinite(value) else ""

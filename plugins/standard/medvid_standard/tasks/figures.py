@@ -22,62 +22,69 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.models.training_videos import ClassOrder
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
-from medvid_standard.metrics.alarms import rate_alarms, trace_alarms
-from medvid_standard.metrics.anomaly import pooled_frames, videos
-from medvid_standard.metrics.point_distances import distances, unit_of
+from medvid_standard.metrics.alarms import compute_alarm_ratios, trace_alarms
+from medvid_standard.metrics.anomaly import list_labelled_videos, pool_labelled_frames
+from medvid_standard.metrics.point_distances import compute_point_distances, get_distance_unit
 
-MOST_BANDS = 6
+MAX_TIMELINES = 6
 
 
-def of_points(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
-    """Return the share of frames in which each point is found within a distance, in mm if known, else in pixels."""
-    measured = [case for case in cases if unit_of(case) == "mm"] or list(cases)
-    found = np.concatenate([np.empty((0, len(output.classes))), *(distances(output, case) for case in measured)])
-    if np.isnan(found).all():
+def render_point_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
+    """Plot the fraction of frames in which each point lies within a distance, in mm if known, else in pixels."""
+    measured_cases = [case for case in cases if get_distance_unit(case) == "mm"] or list(cases)
+    distances = np.concatenate(
+        [np.empty((0, len(output.classes))), *(compute_point_distances(output, case) for case in measured_cases)]
+    )
+    if np.isnan(distances).all():
         return render_figures([f"No frame with known {output.name}."])
-    unit = unit_of(measured[0])
-    words = (
+    unit = get_distance_unit(measured_cases[0])
+    caption = (
         f"Each line shows the share of frames in which a point lies within a given distance, in {unit}, of its "
         "true position."
     )
-    title, alt = "Distance to the true points", f"Share of frames within a distance, for {', '.join(output.classes)}"
-    named = dict(zip(output.classes, zip(found.T, _colours(output), strict=False), strict=True))
-    return render_figures([words], figures.distance_plot(named, unit, title, alt))
+    title = "Distance to the true points"
+    alt = f"Share of frames within a distance, for {', '.join(output.classes)}"
+    curves = dict(zip(output.classes, zip(distances.T, _list_colours(output), strict=False), strict=True))
+    return render_figures([caption], figures.distance_plot(curves, unit, title, alt))
 
 
-def _colours(output: OutputSpec) -> list[str]:
+def _list_colours(output: OutputSpec) -> list[str]:
     return [to_hex(colour) for colour in palette(max(3, len(output.classes) + 1))[1:]]
 
 
-def of_classes(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
+def render_class_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
     """Return confusion matrix and ROC curves for classes or grades."""
     predicted, true = together(cases, output)
     if not len(true):
         return render_figures([f"No case with a known {output.name}."])
-    curves = _curves(output, predicted, true)
+    curves = _make_roc_curves(output, predicted, true)
     name = output.name
-    words = "Rows are true, columns predicted: cases, and their share of the true class."
+    caption = "Rows are true, columns predicted: cases, and their share of the true class."
     return render_figures(
-        [words, _about_curves(output, curves), _without_curve(curves)],
+        [caption, _describe_positive_class(output, curves), _describe_missing_curves(curves)],
         figures.confusion_plot(confusion_of(output, cases), output.classes, "Confusion", f"Confusion matrix of {name}"),
         figures.roc_plot(curves, "ROC", f"ROC curves of {name}"),
     )
 
 
-def _curves(output: OutputSpec, predicted: Floats, true: Floats) -> list[Curve]:
-    """Return the questions behind the ROC curves: each class against the rest, or exceeding each grade."""
-    colours = _colours(output)
+def _make_roc_curves(output: OutputSpec, predicted: Floats, true: Floats) -> list[Curve]:
+    """Return the scores and labels of each ROC curve: a class against the rest, or exceeding a grade."""
+    colours = _list_colours(output)
     if output.task == "ordinal":
         names = [f"above {grade}" for grade in output.classes[:-1]]
         return [Curve(name, predicted[:, k], true > k, colours[k]) for k, name in enumerate(names)]
-    asked = questions(output, predicted, true)
-    if len(asked) == 1:  # the positive one of two classes, or the only label
-        asked = [(task_of(output).list_findings(output)[-1], *asked[0][1:])]
-    return [Curve(name, p, y, colours[output.classes.index(name)]) for name, p, y in asked]
+    binary_tasks = questions(output, predicted, true)
+    if len(binary_tasks) == 1:  # the positive one of two classes, or the only label
+        _, scores, is_positive = binary_tasks[0]
+        binary_tasks = [(task_of(output).list_findings(output)[-1], scores, is_positive)]
+    return [
+        Curve(name, scores, is_positive, colours[output.classes.index(name)])
+        for name, scores, is_positive in binary_tasks
+    ]
 
 
-def _about_curves(output: OutputSpec, curves: Sequence[Curve]) -> str:
-    """Say which class is positive."""
+def _describe_positive_class(output: OutputSpec, curves: Sequence[Curve]) -> str:
+    """Return a sentence that states which class is positive."""
     if output.task == "ordinal":
         return "Positive in each ROC curve: the grades above the one named."
     if output.task == "multilabel":
@@ -87,103 +94,118 @@ def _about_curves(output: OutputSpec, curves: Sequence[Curve]) -> str:
     return "Positive in each ROC curve: the class named, against all others."
 
 
-def _without_curve(curves: Sequence[Curve]) -> str:
-    """Say which curves are missing, and why."""
+def _describe_missing_curves(curves: Sequence[Curve]) -> str:
+    """Return a sentence on which curves are missing, and why; empty if none is."""
     undefined = [curve.name for curve in curves if math.isnan(curve.area)]
-    more = len(curves) - len(undefined) - figures.MOST_CURVES
-    words = f"No curve for {joined(undefined)}: all of these cases have it, or none." if undefined else ""
-    return f"{words} The first {figures.MOST_CURVES} curves are drawn.".strip() if more > 0 else words
+    num_omitted = len(curves) - len(undefined) - figures.MOST_CURVES
+    caption = f"No curve for {joined(undefined)}: all of these cases have it, or none." if undefined else ""
+    return f"{caption} The first {figures.MOST_CURVES} curves are drawn.".strip() if num_omitted > 0 else caption
 
 
-def of_labels(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
+def render_label_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
     """Return the ROC curves of labels."""
-    curves = _curves(output, *together(cases, output))
-    drawn = figures.roc_plot(curves, "ROC", f"ROC curves of {output.name}")
-    return render_figures([_about_curves(output, curves), _without_curve(curves)], drawn)
+    curves = _make_roc_curves(output, *together(cases, output))
+    plot = figures.roc_plot(curves, "ROC", f"ROC curves of {output.name}")
+    return render_figures([_describe_positive_class(output, curves), _describe_missing_curves(curves)], plot)
 
 
-def of_numbers(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
-    """Return predicted against true, and the agreement, for every number."""
+def render_regression_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
+    """Return the scatter plot of predicted against true, and the Bland-Altman plot, for every number."""
     predicted, true = together(cases, output)
-    parts = []
+    sections = []
     for column, label in enumerate(output.classes):
         known = np.isfinite(true[:, column]) & np.isfinite(predicted[:, column])
         name = f"{output.name}, {label}" if len(output.classes) > 1 else output.name
-        parts.append(render_agreement(name, true[known, column], predicted[known, column]))
-    return Markup().join(parts)
+        sections.append(render_agreement(name, true[known, column], predicted[known, column]))
+    return Markup().join(sections)
 
 
-def of_anomaly(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
-    """Return how normal and abnormal frames and videos score, and their ROC curves."""
-    frames, abnormal = pooled_frames(cases, output)
-    scores, _, positive = videos(cases, output)
-    colours = _colours(output)
-    curves = [Curve("frames", frames, abnormal, colours[0]), Curve("videos", scores, positive, colours[1])]
+def render_anomaly_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
+    """Return the score distributions of normal and abnormal frames and videos, and their ROC curves."""
+    frame_scores, is_abnormal_frame = pool_labelled_frames(cases, output)
+    video_scores, _, is_abnormal_video = list_labelled_videos(cases, output)
+    colours = _list_colours(output)
+    curves = [
+        Curve("frames", frame_scores, is_abnormal_frame, colours[0]),
+        Curve("videos", video_scores, is_abnormal_video, colours[1]),
+    ]
     curves = [curve for curve in curves if len(curve.scores)]
     if not curves:
         return render_figures([f"No case is known to be normal or abnormal ({output.name})."])
     name = ", ".join(output.classes) or output.name
-    about = f"Abnormal is positive: {name}. A larger score means more abnormal."
-    of_video = "The score of a video is the mean of its highest sixteenth of frame scores."
-    return _show_alarms(output, cases) + render_figures(
-        [about, of_video, _without_curve(curves)],
-        figures.score_histogram(frames, abnormal, "Scores of frames", f"Scores of frames: {output.name}"),
-        figures.score_points(scores, positive, "Scores of videos", f"Scores of videos: {output.name}"),
+    caption = f"Abnormal is positive: {name}. A larger score means more abnormal."
+    video_caption = "The score of a video is the mean of its highest sixteenth of frame scores."
+    return _render_alarm_figures(output, cases) + render_figures(
+        [caption, video_caption, _describe_missing_curves(curves)],
+        figures.score_histogram(
+            frame_scores, is_abnormal_frame, "Scores of frames", f"Scores of frames: {output.name}"
+        ),
+        figures.score_points(video_scores, is_abnormal_video, "Scores of videos", f"Scores of videos: {output.name}"),
         figures.roc_plot(curves, "ROC", f"ROC curves of {output.name}"),
     )
 
 
-def _show_alarms(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
+def _render_alarm_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
     """Return the events found against the false alarms, as a curve and as a table from which to choose a threshold."""
-    if not AlarmRule.find(cases[0].alarms, output.name) or not len(points := trace_alarms(cases, output)):
+    if not AlarmRule.find(cases[0].alarms, output.name):
         return Markup()
-    own = rate_alarms(cases, output)
-    own_rate = own["false-alarms"]
-    own_found = own["events-found"]
+    points = trace_alarms(cases, output)
+    if not len(points):
+        return Markup()
+    ratios = compute_alarm_ratios(cases, output)
+    false_alarm_rate = ratios["false-alarms"]
+    sensitivity = ratios["events-found"]
     rates = np.maximum.accumulate(points[:, 2])  # at low thresholds, false alarms merge and so seem fewer
     units = ("false alarms an hour", "share of events found")
-    curve = figures.plot_froc(rates, points[:, 1], (own_rate, own_found), units) if np.isfinite(own_rate) else ""
+    curve = (
+        figures.plot_froc(rates, points[:, 1], (false_alarm_rate, sensitivity), units)
+        if np.isfinite(false_alarm_rate)
+        else ""
+    )
     rows = [
-        [f"{threshold:g}", f"{found:.0%}", number(rate, 1), f"{time:.1%}"]
-        for threshold, found, rate, time in points[figures.few(len(points), 10)]
+        [f"{threshold:g}", f"{detected:.0%}", number(rate, 1), f"{time:.1%}"]
+        for threshold, detected, rate, time in points[figures.few(len(points), 10)]
     ]
     table = Table("Thresholds", ["threshold", "events found", "false alarms an hour", "normal time under alarm"], rows)
     advice = "A lower threshold finds more events. To choose another: medvid-run calibrate RUN --threshold SCORE."
     return render_figures([advice, "These cases then no longer test it fairly."], curve, table)
 
 
-def of_frames(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
+def render_frame_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
     """Return the confusion matrix of frames, and timelines of ground truth above prediction for some cases."""
     counts = confusion_of(output, cases)
     if not counts.sum():
         return render_figures([f"No frame with a known {output.name}."])
-    chosen = _spread_out(output, cases)
+    shown_cases = _select_cases_by_rank(output, cases)
     order = find_order(output.classes, (case.true_frames.get(output.name, ()) for case in cases))
     orders = {output.name: ClassOrder(order.classes)}  # only the training labels can say what is unusual
-    timelines = [make_timelines(case, [output], orders)[0] for case in chosen]
-    names, indices = list(timelines[0].classes), list(timelines[0].classes.values())
+    timelines = [make_timelines(case, [output], orders)[0] for case in shown_cases]
+    names = list(timelines[0].classes)
+    indices = list(timelines[0].classes.values())
     counts = counts[np.ix_(indices, indices)]
-    which = "all cases" if len(chosen) == len(cases) else f"{len(chosen)} cases from the worst to the best"
-    drawn = render_legend(timelines[0]) + Markup().join(
+    selection_text = (
+        "all cases" if len(shown_cases) == len(cases) else f"{len(shown_cases)} cases from the worst to the best"
+    )
+    timelines_html = render_legend(timelines[0]) + Markup().join(
         Markup("<h3>{}</h3>").format(printable(case.case_id)) + render_timeline(timeline, has_lanes=False)
-        for case, timeline in zip(chosen, timelines, strict=True)
+        for case, timeline in zip(shown_cases, timelines, strict=True)
     )
     if timelines[0].is_instant:  # a confusion matrix would count a neighbouring frame as wrong
-        return render_figures([f"The labelled and the predicted instants of {which}."]) + drawn
+        return render_figures([f"The labelled and the predicted instants of {selection_text}."]) + timelines_html
     sentences = [
         "Rows are true, columns predicted: frames, and their share of the true class.",
-        f"Frame by frame: {which}, by the share of correct frames; blank where the ground truth is unknown.",
+        f"Frame by frame: {selection_text}, by the share of correct frames; blank where the ground truth is unknown.",
     ]
     confusion = figures.confusion_plot(counts, names, "Confusion", f"Confusion matrix of {output.name}")
-    return render_figures(sentences, confusion) + drawn
+    return render_figures(sentences, confusion) + timelines_html
 
 
-def _spread_out(output: OutputSpec, cases: Sequence[ScoredCase]) -> list[ScoredCase]:
-    """Return at most `MOST_BANDS` cases with known frames, evenly spaced from worst to best."""
+def _select_cases_by_rank(output: OutputSpec, cases: Sequence[ScoredCase]) -> list[ScoredCase]:
+    """Return at most `MAX_TIMELINES` cases with known frames, evenly spaced from worst to best."""
 
-    def right(case: ScoredCase) -> float:
+    def compute_accuracy(case: ScoredCase) -> float:
         true, predicted = known_frames(case, output)
         return float((true == predicted).mean())
 
-    ranked = sorted((case for case in cases if output.name in case.true_frames), key=right)
-    return [ranked[index] for index in figures.few(len(ranked), MOST_BANDS)]
+    ranked = sorted((case for case in cases if output.name in case.true_frames), key=compute_accuracy)
+    return [ranked[index] for index in figures.few(len(ranked), MAX_TIMELINES)]

@@ -1,4 +1,7 @@
-"""Tasks with an answer for every frame: actions and anomalies."""
+"""Frame-level tasks: frame classification (actions, phases) and anomaly detection.
+
+Each class implements `medvid_core.tasks.Task`, which documents the methods.
+"""
 
 import math
 from collections.abc import Collection, Mapping, Sequence
@@ -15,8 +18,8 @@ from medvid_core.data.cases import Case
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, Task, Track, index, number, numbers
-from medvid_standard.metrics.anomaly import choose_alarms, video_scores
-from medvid_standard.tasks.clips import Classification, short
+from medvid_standard.metrics.anomaly import choose_alarms, compute_video_scores
+from medvid_standard.tasks.clips import Classification, format_short
 
 
 class FrameClassification(Classification):
@@ -32,7 +35,7 @@ class FrameClassification(Classification):
     )
 
     def further_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
-        """Return the scores of bouts, if a background lies between them."""
+        """Return the metrics of bouts (separate episodes of an action), if there is a background class."""
         return ("segmental-f1-foreground", "count-error") if find_background(output.classes) >= 0 else ()
 
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:
@@ -45,11 +48,11 @@ class FrameClassification(Classification):
 
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
         """Return the mean probability of the true classes."""
-        frames = case.true_frames.get(output.name, np.full(1, math.nan))
-        known = ~np.isnan(frames)
+        true = case.true_frames.get(output.name, np.full(1, math.nan))
+        known = ~np.isnan(true)
         if not known.any():
             return math.nan
-        return float(case.predicted[output.name][known, frames[known].astype(int)].mean())
+        return float(case.predicted[output.name][known, true[known].astype(int)].mean())
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
         """Return nothing: a video as a whole has no class."""
@@ -66,38 +69,38 @@ class FrameClassification(Classification):
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read probabilities and the true class of every frame."""
-        predicted = np.array([numbers(line, f"p/{output.name}", output.classes) for line in frames])
-        true = np.array([index(line[f"true/{output.name}"], output.classes) for line in frames])
+        predicted = np.array([numbers(frame_row, f"p/{output.name}", output.classes) for frame_row in frames])
+        true = np.array([index(frame_row[f"true/{output.name}"], output.classes) for frame_row in frames])
         return predicted, np.array(math.nan), true
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
-        """Return how many frames with known ground truth are right."""
+        """Return a line with the accuracy on the frames that have ground truth."""
         true = case.true_frames.get(output.name, np.full(1, math.nan))
         known = ~np.isnan(true)
         if not known.any():
             return []
-        right = self.decide(case.get_weighted(output.name)[known]) == true[known]
-        return [f"{output.name}: {right.mean():.0%} of {known.sum()} frames right"]
+        is_correct = self.decide(case.get_weighted(output.name)[known]) == true[known]
+        return [f"{output.name}: {is_correct.mean():.0%} of {known.sum()} frames right"]
 
     def track(self, output: OutputSpec, case: ScoredCase) -> Track | None:
-        """Return bands of classes."""
+        """Return the timeline of predicted and true classes."""
         predicted = self.decide(case.get_weighted(output.name)).astype(np.float64)
         truth = case.true_frames.get(output.name, np.full(len(predicted), math.nan))
         return Track(output.name, None, predicted, truth, output.classes)
 
     def heads(self, output: OutputSpec, of: str) -> list[str]:
-        """Return none: a video as a whole has no class."""
+        """Return no column headers: a video as a whole has no class."""
         return []
 
     def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
-        """Return none."""
+        """Return no cells: a video as a whole has no class."""
         return []
 
     def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
         """Return the confusion matrix of frames, and timelines of ground truth above prediction."""
         from medvid_standard.tasks import figures
 
-        return figures.of_frames(output, cases)
+        return figures.render_frame_figures(output, cases)
 
 
 class Anomaly(Task):
@@ -115,7 +118,7 @@ class Anomaly(Task):
         return ("events-found", "false-alarms", "false-alarm-time", "alarm-delay")
 
     def wrong_values(self, output: OutputSpec, known: Floats) -> tuple[Floats, str]:
-        """Allow 0 and 1."""
+        """Return the targets that are neither 0 nor 1, and a description of the valid values."""
         return known[(known != 0) & (known != 1)], "0 or 1"
 
     def classes(self, output: OutputSpec) -> tuple[str, ...]:
@@ -123,9 +126,9 @@ class Anomaly(Task):
         return ("normal", "abnormal")
 
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:
-        """Return whether a case contains anything normal, or abnormal."""
-        of_case = np.ravel(np.asarray(case.targets.get(output.name, ()), np.float64))
-        return {"abnormal" if value > 0 else "normal" for value in (*of_case, *of_frames([case], output))}
+        """Return which of ``normal`` and ``abnormal`` occur among a case's video and frame labels."""
+        video_labels = np.ravel(np.asarray(case.targets.get(output.name, ()), np.float64))
+        return {"abnormal" if value > 0 else "normal" for value in (*video_labels, *of_frames([case], output))}
 
     def stratum(self, case: Case, output: OutputSpec) -> str:
         """Decide whether a video is ``normal``, ``abnormal`` or ``unknown``. One abnormal frame makes it abnormal."""
@@ -151,11 +154,14 @@ class Anomaly(Task):
 
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
         """Return the mean frame score, negated for normal frames; without frame labels, use the whole video."""
-        frames, predicted = case.true_frames.get(output.name), case.predicted[output.name]
-        if frames is None:
+        true = case.true_frames.get(output.name)
+        if true is None:
             return super().fit(output, case)
-        known = ~np.isnan(frames)
-        return float(np.where(frames > 0, predicted, -predicted)[known].mean()) if known.any() else math.nan
+        is_known = ~np.isnan(true)
+        if not is_known.any():
+            return math.nan
+        predicted = case.predicted[output.name]
+        return float(np.where(true > 0, predicted, -predicted)[is_known].mean())
 
     def choose_alarms(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> dict[str, float]:
         """Return the scores that 95 % of normal frames, and of normal videos, do not exceed."""
@@ -169,7 +175,7 @@ class Anomaly(Task):
         true = case.true.get(output.name)
         return {
             f"true/{output.name}": math.nan if true is None else float(true),
-            f"score/{output.name}": video_scores(case.predicted[output.name])[0],
+            f"score/{output.name}": compute_video_scores(case.predicted[output.name])[0],
         }
 
     def frame_columns(self, output: OutputSpec, predicted: Floats, true: Floats) -> dict[str, Any]:
@@ -179,15 +185,16 @@ class Anomaly(Task):
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read scores and labels of the frames, and the label of the video."""
         name = output.name
-        predicted, true = (np.array([number(line[f"{kind}/{name}"]) for line in frames]) for kind in ("score", "true"))
+        predicted = np.array([number(frame_row[f"score/{name}"]) for frame_row in frames])
+        true = np.array([number(frame_row[f"true/{name}"]) for frame_row in frames])
         return predicted, np.array(number(row[f"true/{name}"])), true
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return the score of the video, and whether it is abnormal."""
         row = self.columns(output, case)
-        known = row[f"true/{output.name}"]
-        truly = "" if math.isnan(known) else ", truly abnormal" if known > 0 else ", truly normal"
-        return [f"{output.name}: score {short(row[f'score/{output.name}'])}{truly}"]
+        true = row[f"true/{output.name}"]
+        truth_text = "" if math.isnan(true) else f", truly {_name_anomaly_label(true)}"
+        return [f"{output.name}: score {format_short(row[f'score/{output.name}'])}{truth_text}"]
 
     def track(self, output: OutputSpec, case: ScoredCase) -> Track | None:
         """Return the curve of scores."""
@@ -196,21 +203,25 @@ class Anomaly(Task):
         return Track(output.name, predicted, None, truth, output.classes or ("abnormal",))
 
     def heads(self, output: OutputSpec, of: str) -> list[str]:
-        """Return the labels of ground truth and score."""
+        """Return the report's column headers for ground truth and score."""
         return [f"true{of}", f"score{of}"]
 
     def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
         """Return whether a video is abnormal, and its score."""
         true = row.get(f"true/{output.name}", math.nan)
-        known = UNDEFINED if math.isnan(true) else "abnormal" if true > 0 else "normal"
-        return [known, as_text(row.get(f"score/{output.name}", math.nan))]
+        true_label = UNDEFINED if math.isnan(true) else _name_anomaly_label(true)
+        return [true_label, as_text(row.get(f"score/{output.name}", math.nan))]
 
     def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
-        """Return how normal and abnormal frames and videos score, and their ROC curves."""
+        """Return the score distributions of normal and abnormal frames and videos, and their ROC curves."""
         from medvid_standard.tasks import figures
 
-        return figures.of_anomaly(output, cases)
+        return figures.render_anomaly_figures(output, cases)
 
     def about_positive(self, output: OutputSpec) -> str:
-        """Say that abnormal is positive."""
+        """Return a sentence that states that abnormal is positive."""
         return f"{output.name}: abnormal is positive."
+
+
+def _name_anomaly_label(label: float) -> str:
+    return "abnormal" if label > 0 else "normal"

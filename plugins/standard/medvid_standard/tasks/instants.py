@@ -1,4 +1,4 @@
-"""The task whose answers are moments in time."""
+"""The event spotting task: instants, which are events without a duration."""
 
 import math
 from collections.abc import Sequence
@@ -11,10 +11,13 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_standard.tasks.frames import FrameClassification
 
-_LEAST_PROBABILITY, _LEAST_SHARE, _NEARBY_FRAMES = 0.02, 0.2, 4
-"""A peak ends where the probability falls below this value, or below this share of the highest one nearby."""
+# A peak ends where the probability falls below `_MIN_PROBABILITY`, or below `_MIN_PEAK_FRACTION` of the highest
+# probability within `_NEARBY_FRAMES` on either side.
+_MIN_PROBABILITY = 0.02
+_MIN_PEAK_FRACTION = 0.2
+_NEARBY_FRAMES = 4
 
-_LEAST_PEAK = 0.05
+_MIN_PEAK_HEIGHT = 0.05
 """A lower plateau is no event, however long it lasts."""
 
 
@@ -34,34 +37,39 @@ class Instants(FrameClassification):
         return ()
 
     def conclude(self, predicted: Floats) -> Floats:
-        """Gather the probability of each peak in [T,K] on its median frame.
+        """Concentrate the probability mass of each peak in [T,K] on its median frame.
 
         A network that is sure of an event, but not of its frame, thus gives one time with a high probability.
         """
-        gathered = np.zeros_like(predicted)
-        for curve, found in zip(predicted.T[1:], gathered.T[1:], strict=True):
+        concentrated = np.zeros_like(predicted)
+        for curve, peaks in zip(predicted.T[1:], concentrated.T[1:], strict=True):
             nearby = np.lib.stride_tricks.sliding_window_view(np.pad(curve, _NEARBY_FRAMES), 2 * _NEARBY_FRAMES + 1)
-            is_high = curve > np.maximum(_LEAST_PROBABILITY, _LEAST_SHARE * nearby.max(1))
-            for first, after in np.flatnonzero(np.diff(np.pad(is_high, 1))).reshape(-1, 2):
-                totals = curve[first:after].cumsum()
-                if curve[first:after].max() >= _LEAST_PEAK:
-                    found[first + totals.searchsorted(totals[-1] / 2)] = totals[-1]
-        gathered /= gathered.sum(1, keepdims=True).clip(1)
-        gathered[:, 0] = (1 - gathered.sum(1)).clip(0)
-        return gathered
+            is_high = curve > np.maximum(_MIN_PROBABILITY, _MIN_PEAK_FRACTION * nearby.max(1))
+            runs = np.flatnonzero(np.diff(np.pad(is_high, 1))).reshape(-1, 2)
+            for start, stop in runs:
+                cumulative = curve[start:stop].cumsum()
+                if curve[start:stop].max() >= _MIN_PEAK_HEIGHT:
+                    median_frame = start + cumulative.searchsorted(cumulative[-1] / 2)
+                    peaks[median_frame] = cumulative[-1]
+        concentrated /= concentrated.sum(1, keepdims=True).clip(1)
+        concentrated[:, 0] = (1 - concentrated.sum(1)).clip(0)  # the background gets the remainder
+        return concentrated
 
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
         """Return the F1 of the video's instants."""
-        found, predicted, true = _count_instants(output, case)
-        return 2 * found / (predicted + true) if predicted + true else math.nan
+        matched, predicted, true = _count_instants(output, case)
+        return 2 * matched / (predicted + true) if predicted + true else math.nan
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
-        """Say how many of the labelled instants were found."""
-        found, predicted, true = _count_instants(output, case)
-        return [f"{output.name}: {found} of {true} found, and {predicted - found} false"] if predicted + true else []
+        """Return a line that states how many of the labelled instants were detected."""
+        matched, predicted, true = _count_instants(output, case)
+        return (
+            [f"{output.name}: {matched} of {true} found, and {predicted - matched} false"] if predicted + true else []
+        )
 
 
 def _count_instants(output: OutputSpec, case: ScoredCase) -> list[int]:
+    """Return the numbers of matched, predicted and true instants, summed over the classes."""
     from medvid_standard.metrics.events import count_matches
 
     return [*map(int, count_matches(case, output).sum(0))]

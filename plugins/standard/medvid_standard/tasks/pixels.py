@@ -1,4 +1,4 @@
-"""The task with an answer for every pixel."""
+"""The segmentation task. `medvid_core.tasks.Task` documents the methods."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
     from medvid_core.data.cases import Case
 
-_DISTANCES = ("hausdorff", "hd95", "assd")
-_AT_PHASES = ("dice-ed", "dice-es", "hausdorff-ed", "hausdorff-es", "assd-ed", "assd-es")
+_DISTANCE_METRICS = ("hausdorff", "hd95", "assd")
+_ED_ES_METRICS = ("dice-ed", "dice-es", "hausdorff-ed", "hausdorff-es", "assd-ed", "assd-es")
 
 
 class Segmentation(Task):
@@ -30,32 +30,36 @@ class Segmentation(Task):
     metrics = ("dice", "jaccard", "precision", "recall", "specificity", "f-measure", "mae")
 
     def further_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
-        """Return the metrics of lesions, if any, and those of hearts if one class is the left ventricle.
+        """Return the lesion metrics, if there are lesions, and cardiac metrics if one class is the left ventricle.
 
-        Distances need no more. End diastole and end systole need a case with two annotated frames. The ejection
-        fraction also needs the long axis in every case: a short-axis slice gives no volume.
+        Surface distances need only that class. Metrics at end diastole and end systole need a case with two annotated
+        frames. The ejection fraction also needs a long-axis view in every case: a short-axis slice gives no volume.
         """
-        of_lesions = LESION_METRICS if output.lesions else ()
-        structures = [found.name for name in self.classes(output) if (found := term(name, "structure"))]
-        drawn = [case for case in cases if self.is_known(case, output)]
-        if structures.count("lv") != 1 or not drawn:
-            return of_lesions
-        if not any((case.frames if case.labelled is None else len(case.labelled)) > 1 for case in drawn):
-            return (*of_lesions, *_DISTANCES)
-        volumes = all(_shows_long_axis(case, "la" in structures) for case in drawn)
-        if not volumes:
-            return (*of_lesions, *_DISTANCES, *_AT_PHASES)
-        of_atrium = ("atrial-volume",) if structures.count("la") == 1 else ()
-        is_stated = any("ejection_fraction" in case.targets and case.view == "2CH" for case in drawn)  # as in CAMUS
-        of_camus = ("ejection-fraction-camus",) if is_stated else ()
+        lesion_metrics = LESION_METRICS if output.lesions else ()
+        terms = [term(name, "structure") for name in self.classes(output)]
+        structures = [structure.name for structure in terms if structure]
+        annotated_cases = [case for case in cases if self.is_known(case, output)]
+        if structures.count("lv") != 1 or not annotated_cases:
+            return lesion_metrics
+        labelled_counts = [case.frames if case.labelled is None else len(case.labelled) for case in annotated_cases]
+        if max(labelled_counts) <= 1:
+            return (*lesion_metrics, *_DISTANCE_METRICS)
+        has_volumes = all(_shows_long_axis(case, "la" in structures) for case in annotated_cases)
+        if not has_volumes:
+            return (*lesion_metrics, *_DISTANCE_METRICS, *_ED_ES_METRICS)
+        atrium_metrics = ("atrial-volume",) if structures.count("la") == 1 else ()
+        has_stated_ef = any(
+            "ejection_fraction" in case.targets and case.view == "2CH" for case in annotated_cases
+        )  # as in CAMUS
+        camus_metrics = ("ejection-fraction-camus",) if has_stated_ef else ()
         return (
-            *of_lesions,
-            *_DISTANCES,
-            *_AT_PHASES,
+            *lesion_metrics,
+            *_DISTANCE_METRICS,
+            *_ED_ES_METRICS,
             "ejection-fraction",
-            *of_camus,
+            *camus_metrics,
             "longitudinal-strain",
-            *of_atrium,
+            *atrium_metrics,
         )
 
     def is_known(self, case: Case, output: OutputSpec) -> bool:
@@ -71,7 +75,7 @@ class Segmentation(Task):
         return raw.sigmoid() if raw.shape[2] == 1 else raw.softmax(2)
 
     def about_positive(self, output: OutputSpec) -> str:
-        """Say that each class is positive in turn."""
+        """Return a sentence that states that each class is positive in turn."""
         return f"{output.name}: positive is each class in turn, against all others."
 
 

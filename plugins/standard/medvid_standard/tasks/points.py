@@ -1,4 +1,4 @@
-"""The task whose answers are positions in the picture."""
+"""The landmark (keypoint) detection task. `medvid_core.tasks.Task` documents the methods."""
 
 import copy
 import math
@@ -14,8 +14,8 @@ from medvid_core.data.cases import Case, Sample
 from medvid_core.metrics import ScoredCase, mean
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, Task, number
-from medvid_standard.metrics.point_distances import distances, unit_of
-from medvid_standard.tasks.clips import short
+from medvid_standard.metrics.point_distances import compute_point_distances, get_distance_unit
+from medvid_standard.tasks.clips import format_short
 
 if TYPE_CHECKING:
     from PIL import Image
@@ -23,19 +23,19 @@ if TYPE_CHECKING:
 
     from medvid_core.models.info import ModelInfo
 
-_MAPS = 5
-"""Number of axes of maps, [B,T,K,H,W]; x and y have one less."""
+_HEATMAP_NDIM = 5
+"""Number of axes of heatmaps, [B,T,K,H,W]; coordinates have one less."""
 
 
-_NAMED = 6
-"""Maximum number of points that are named in the picture."""
+_MAX_LABELLED_POINTS = 6
+"""Maximum number of points whose names are written into a frame."""
 
 
 class Points(Task):
     """Points in every frame: landmarks, joints, the ends of a line.
 
-    Networks return a map for each point [B,T,K,H,W], or x and y [B,T,K,2] as fractions of the clip's width and height.
-    Everything else is in pixels of the recording.
+    Networks return a heatmap for each point [B,T,K,H,W], or x and y [B,T,K,2] as fractions of the clip's width and
+    height. Everything else is in pixels of the recording.
     """
 
     name = "points"
@@ -53,7 +53,7 @@ class Points(Task):
         return adapted
 
     def may_mirror(self, output: OutputSpec) -> bool:
-        """Whether no name tells left from right, as ``left_knee`` does, or ``pawLH`` beside ``pawRH``."""
+        """Whether flipping is safe: no name implies a side, as ``left_knee`` does, or ``pawLH`` beside ``pawRH``."""
         names = {re.sub(r"\d", "", name.lower()) for name in output.classes}
         return not names_sides([output]) and len({name.replace("l", "r") for name in names}) == len(names)
 
@@ -64,7 +64,9 @@ class Points(Task):
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:
         """Return the points that are known in any frame."""
         frames = case.points.get(output.name, {}).values()
-        return {name for points in frames for name, (x, _) in zip(output.classes, points, strict=True) if x == x}
+        return {
+            name for points in frames for name, (x, _) in zip(output.classes, points, strict=True) if not math.isnan(x)
+        }
 
     def true_frames(self, case: Case, output: OutputSpec) -> Floats | None:
         """Return the points of every frame [T,K,2]."""
@@ -81,40 +83,41 @@ class Points(Task):
 
     def fits(self, found: tuple[int, ...], wanted: tuple[int, ...]) -> bool:
         """Allow maps of any resolution."""
-        return found == wanted or (len(found) == _MAPS and found[:3] == wanted[:3])
+        return found == wanted or (len(found) == _HEATMAP_NDIM and found[:3] == wanted[:3])
 
     def activate(self, raw: Tensor) -> Tensor:
         """Return x and y [B,T,K,2], even if a network returned maps."""
         from medvid_standard.tasks.maps import expected_points, locate_peaks
 
         locate = locate_peaks if self.locates_peaks else expected_points
-        return locate(raw) if raw.ndim == _MAPS else raw
+        return locate(raw) if raw.ndim == _HEATMAP_NDIM else raw
 
     def estimate_confidence(self, raw: Tensor) -> Tensor | None:
         """Return how much of each map lies near its point. Plain positions have no confidence."""
         from medvid_standard.tasks.maps import measure_concentration
 
-        return measure_concentration(raw, self.activate(raw)) if raw.ndim == _MAPS else None
+        return measure_concentration(raw, self.activate(raw)) if raw.ndim == _HEATMAP_NDIM else None
 
     def to_recording(self, predicted: Tensor, sample: Sample) -> Tensor:
-        """Return fractions of a clip [...,2] in pixels of the recording."""
+        """Convert coordinates [...,2] from fractions of a clip to pixels of the recording, by inverting its affine."""
         height, width = sample["video"].shape[-2:]
         (sx, xy, tx), (yx, sy, ty), _ = sample["affine"].tolist()
-        extent, corner = predicted.new_tensor([width, height]), predicted.new_tensor([tx, ty])
-        moved = predicted * extent - 0.5 - corner
+        extent = predicted.new_tensor([width, height])
+        translation = predicted.new_tensor([tx, ty])
+        centred = predicted * extent - 0.5 - translation
         if xy or yx:  # the video was rotated for the network
-            return moved @ predicted.new_tensor(np.linalg.inv([[sx, yx], [xy, sy]]))
-        return moved / predicted.new_tensor([sx, sy])
+            return centred @ predicted.new_tensor(np.linalg.inv([[sx, yx], [xy, sy]]))
+        return centred / predicted.new_tensor([sx, sy])
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
         """Return the mean of each point [K,2]; the centre for a point that is never known."""
-        there = ~np.isnan(known)
-        mean: Floats = np.where(there, known, 0).sum(0) / np.maximum(there.sum(0), 1)
-        return np.where(there.any(0), mean, 0.5)
+        is_known = ~np.isnan(known)
+        mean: Floats = np.where(is_known, known, 0).sum(0) / np.maximum(is_known.sum(0), 1)
+        return np.where(is_known.any(0), mean, 0.5)
 
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
         """Return the negative mean distance, in pixels."""
-        return -mean(distances(output, case))
+        return -mean(compute_point_distances(output, case))
 
     def labels(self, output: OutputSpec) -> tuple[str, ...]:
         """Return ``<point>/x`` and ``<point>/y`` of each."""
@@ -126,32 +129,34 @@ class Points(Task):
 
     def frame_columns(self, output: OutputSpec, predicted: Floats, true: Floats) -> dict[str, Any]:
         """Return ``true/<output>/<point>/x`` and so on, in pixels of the recording."""
-        both = {"true": np.broadcast_to(true, predicted.shape), "predicted": predicted}
+        points_by_kind = {"true": np.broadcast_to(true, predicted.shape), "predicted": predicted}
         return {
             f"{kind}/{output.name}/{label}": value
-            for kind, points in both.items()
+            for kind, points in points_by_kind.items()
             for label, value in zip(self.labels(output), points.ravel().tolist(), strict=True)
         }
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read the points of every frame."""
-        predicted, true = (
-            np.array(
-                [[number(line[f"{kind}/{output.name}/{label}"]) for label in self.labels(output)] for line in frames]
-            ).reshape(len(frames), -1, 2)
-            for kind in ("predicted", "true")
-        )
-        return predicted, np.array(math.nan), true
+
+        def read_points(kind: str) -> Floats:
+            columns = [f"{kind}/{output.name}/{label}" for label in self.labels(output)]
+            coordinates = [[number(frame_row[column]) for column in columns] for frame_row in frames]
+            return np.array(coordinates).reshape(len(frames), -1, 2)
+
+        return read_points("predicted"), np.array(math.nan), read_points("true")
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return the error of the points whose ground truth is known."""
         error = -self.fit(output, case)
         if math.isnan(error):
             return []
-        return [f"{output.name}: {short(error)} {unit_of(case)} from the true points (crosses) on average"]
+        return [
+            f"{output.name}: {format_short(error)} {get_distance_unit(case)} from the true points (crosses) on average"
+        ]
 
     def mark(self, output: OutputSpec, case: ScoredCase, frame: int, picture: Image.Image, scale: float) -> None:
-        """Draw predicted points as discs, or as rings if they are doubtful, and true ones as crosses."""
+        """Draw predicted points as discs, or as rings if their confidence is low, and true ones as crosses."""
         from PIL import ImageDraw
 
         from medvid.prediction.cautions import LEAST_CONFIDENCE
@@ -159,24 +164,38 @@ class Points(Task):
         from medvid.reports.render.draw import font
         from medvid_core.inference.running import CONFIDENCE
 
-        pen, true = ImageDraw.Draw(picture), case.true_frames.get(output.name)
-        points, confidence = case.predicted[output.name][frame], case.predicted.get(output.name + CONFIDENCE)
-        are_sure = np.full(len(points), True) if confidence is None else confidence[frame, :, 0] >= LEAST_CONFIDENCE
-        for name, place, colour, is_sure in zip(
-            output.classes, points, palette(len(output.classes) + 1)[1:], are_sure, strict=True
-        ):
-            x, y = ((place + 0.5) * scale).tolist()
+        black = (0, 0, 0)
+        white = (255, 255, 255)
+        pen = ImageDraw.Draw(picture)
+        points = case.predicted[output.name][frame]
+        confidence = case.predicted.get(output.name + CONFIDENCE)
+        are_confident = (
+            np.full(len(points), True) if confidence is None else confidence[frame, :, 0] >= LEAST_CONFIDENCE
+        )
+        colours = palette(len(output.classes) + 1)[1:]
+        for name, position, colour, is_confident in zip(output.classes, points, colours, are_confident, strict=True):
+            x, y = ((position + 0.5) * scale).tolist()
             rgb = tuple(colour.tolist())
-            pen.ellipse((x - 4, y - 4, x + 4, y + 4), *((rgb, (0, 0, 0)) if is_sure else (None, rgb)))
-            if len(output.classes) <= _NAMED:
-                pen.text((x + 7, y), name, fill=rgb, font=font(11), anchor="lm", stroke_width=1, stroke_fill=(0, 0, 0))
-        for x, y in () if true is None else ((true[frame] + 0.5) * scale).tolist():
-            for colour, width in (((0, 0, 0), 3), ((255, 255, 255), 1)) if x == x else ():
-                pen.line((x - 5, y, x + 5, y), fill=colour, width=width)
-                pen.line((x, y - 5, x, y + 5), fill=colour, width=width)
+            bounds = (x - 4, y - 4, x + 4, y + 4)
+            if is_confident:
+                pen.ellipse(bounds, fill=rgb, outline=black)
+            else:
+                pen.ellipse(bounds, outline=rgb)
+            if len(output.classes) <= _MAX_LABELLED_POINTS:
+                pen.text((x + 7, y), name, fill=rgb, font=font(11), anchor="lm", stroke_width=1, stroke_fill=black)
+
+        true = case.true_frames.get(output.name)
+        if true is None:
+            return
+        for x, y in ((true[frame] + 0.5) * scale).tolist():
+            if math.isnan(x):
+                continue
+            for line_colour, width in ((black, 3), (white, 1)):
+                pen.line((x - 5, y, x + 5, y), fill=line_colour, width=width)
+                pen.line((x, y - 5, x, y + 5), fill=line_colour, width=width)
 
     def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
-        """Return the share of frames in which each point is found within a distance."""
+        """Return the plot of the fraction of frames in which each point lies within a distance."""
         from medvid_standard.tasks import figures
 
-        return figures.of_points(output, cases)
+        return figures.render_point_figures(output, cases)

@@ -1,4 +1,8 @@
-"""Apply what `medvid.fitting.shrinkage` has fitted: ``baseline + share * (network - baseline)``."""
+"""Shrinkage of regression outputs towards a baseline: ``baseline + weight * (network - baseline)``.
+
+`medvid.fitting.shrinkage` fits the weights, which are stored as ``shares``. The baseline is the training mean or, for a
+forecast, a statistical forecast from the patient's earlier visits.
+"""
 
 import math
 from collections.abc import Mapping
@@ -20,20 +24,24 @@ def shrink(output: OutputSpec, values: Tensor, fit: Mapping[str, Any], batch: Ma
     Raises:
         DataError: a forecast lacks the earlier values.
     """
-    shares = values.new_tensor(fit["shares"])
+    network_weights = values.new_tensor(fit["shares"])
     if "forecast" not in fit:
-        return {output.name: shares * values + (1 - shares) * values.new_tensor(output.center)}
+        return {output.name: network_weights * values + (1 - network_weights) * values.new_tensor(output.center)}
     if output.name not in batch.get("history", {}):
         raise DataError(
             f"The forecast {output.name} starts from the values of earlier visits, which these data lack. Give a "
             f"table of visits, with {quoted_setting('dataset.progression', output.name.removeprefix('next_'))}."
         )
     forecaster = Forecaster(**fit["forecast"])
-    courses = [unpack_course(history) for history in batch["history"][output.name]]
-    baseline = values.new_tensor([[forecaster.forecast(course) if course else math.nan] for course in courses])
-    values = shares * values + (1 - shares) * baseline
+    trajectories = [unpack_course(history) for history in batch["history"][output.name]]
+    baseline = values.new_tensor(
+        [[forecaster.forecast(trajectory) if trajectory else math.nan] for trajectory in trajectories]
+    )
+    values = network_weights * values + (1 - network_weights) * baseline
     if forecaster.half_width is None:
         return {output.name: values}
-    widening = values.new_tensor([[forecaster.estimate_widening(course) if course else math.nan] for course in courses])
+    widening = values.new_tensor(
+        [[forecaster.estimate_widening(trajectory) if trajectory else math.nan] for trajectory in trajectories]
+    )
     half_width = forecaster.half_width * widening
     return {output.name: values, output.name + INTERVAL: torch.cat([values - half_width, values + half_width], 1)}

@@ -1,4 +1,8 @@
-"""What ``preset=auto`` chooses from for a U-Net on a timm encoder, and for networks built on one. Imports no torch."""
+"""The network sizes that ``preset=auto`` chooses from, for a U-Net on a timm encoder and networks built on one.
+
+Each `Candidate` gives the settings of one network, the input sizes that it suits, and estimates of its cost, from which
+the planner picks one for the data and the machine. This module imports no torch.
+"""
 
 from dataclasses import replace
 
@@ -20,6 +24,7 @@ _RECIPE: Settings = {
     "schedule.warmup": 0.05,
 }
 
+# Networks for whole frames, from the largest to the smallest.
 LARGE = Candidate(
     summary="ResNet-50 pretrained on ImageNet",
     weights="resnet50",
@@ -63,6 +68,7 @@ SMALL = SpecialCandidate(
 )
 RANDOM = replace(SMALL, summary="ResNet-18 with random weights, without its last stage", weights="")
 
+# Networks for thin structures, such as vessels, which train on patches at full resolution.
 FINE = Candidate(
     summary="the first stages of ResNet-18, pretrained on ImageNet, and a level at full resolution",
     weights="resnet18",

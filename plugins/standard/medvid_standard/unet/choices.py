@@ -1,4 +1,4 @@
-"""What a U-Net on a timm encoder chooses from the data; see `Candidate.inspect`."""
+"""Data-dependent settings of a U-Net on a timm encoder, chosen during planning; see `Candidate.inspect`."""
 
 from collections.abc import Iterator
 
@@ -8,19 +8,22 @@ from medvid_core.plan import Choice
 
 
 def choose_exposure(outline: Outline) -> Iterator[Choice]:
-    """Take brightness and contrast out of the frames if the training patients are too few to show their range."""
-    settings, patients = outline.settings, outline.patients
-    is_able = "model.standardise" in settings and settings.get("model.encoder")  # other models reuse these candidates
+    """Standardise each frame if the training patients are too few to cover the range of brightness and contrast."""
+    settings = outline.settings
+    patients = outline.patients
+    # Other models reuse these candidates, and may lack the setting.
+    can_standardise = "model.standardise" in settings and settings.get("model.encoder")
     # The brightness of a small patch differs from that of its frame. The plan's own are small only for thin structures.
     has_small_patches = settings["clip.patch"] and (
         "clip.patch" in outline.fixed or settings.get("model.full_resolution")
     )
-    if is_able and not (has_small_patches or settings.get("model.local_contrast")) and patients < FEW_PATIENTS:
+    is_unsuitable = has_small_patches or settings.get("model.local_contrast")
+    if can_standardise and not is_unsuitable and patients < FEW_PATIENTS:
         reason = f"each frame is standardised: the brightness varies more than {counted(patients, 'patient')} can show"
         yield Choice("exposure", reason, {"model.standardise": True})
 
 
 def choose_common_exposure(outline: Outline) -> Iterator[Choice]:
-    """Standardise only for a teacher, which would draw poor masks for videos of an unfamiliar exposure."""
+    """Standardise only in semi-supervised training, whose teacher would mislabel videos of an unfamiliar exposure."""
     if outline.data.unlabelled_videos and outline.settings.get("train.unlabelled"):
         yield from choose_exposure(outline)

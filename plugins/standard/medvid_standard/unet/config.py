@@ -1,10 +1,10 @@
-"""Configurations of core's baselines."""
+"""The settings of the U-Net."""
 
 from dataclasses import dataclass
 
 from medvid_core.config.settings import check_setting
 
-TIME = ("none", "channels", "convolutions")
+TIME_MODES = ("none", "channels", "convolutions")
 
 
 @dataclass
@@ -51,7 +51,7 @@ class UNetConfig:
         check_setting(self.coarsest in (8, 16, 32), "model.coarsest", self.coarsest, "8, 16 or 32")
         check_setting(not self.encoder or self.time == "none", "model.time", self.time, "none with model.encoder")
         for name in ("standardise", "full_resolution", "local_contrast"):
-            usable = bool(self.encoder) or not getattr(self, name)
-            check_setting(usable, f"model.{name}", True, "false without an encoder")
-        check_setting(self.time in TIME, "model.time", self.time, f"one of {', '.join(TIME)}")
+            is_valid = bool(self.encoder) or not getattr(self, name)
+            check_setting(is_valid, f"model.{name}", True, "false without an encoder")
+        check_setting(self.time in TIME_MODES, "model.time", self.time, f"one of {', '.join(TIME_MODES)}")
         check_setting(self.neighbours >= 0, "model.neighbours", self.neighbours, "0 or more")

@@ -16,11 +16,13 @@ class ResidualUnit(nn.Module):
 
     def __init__(self, convolutions: Sequence[nn.Module], shortcut: nn.Module) -> None:
         super().__init__()
-        self.conv = nn.Sequential(OrderedDict((f"unit{number}", each) for number, each in enumerate(convolutions)))
+        self.conv = nn.Sequential(
+            OrderedDict((f"unit{index}", convolution) for index, convolution in enumerate(convolutions))
+        )
         self.residual = shortcut
 
     def forward(self, x: Tensor) -> Tensor:
-        """Add the results of both ways."""
+        """Return the sum of the convolutions' output and the shortcut's."""
         shortcut: Tensor = self.residual(x)
         convolved: Tensor = self.conv(x)
         return convolved + shortcut
@@ -36,12 +38,12 @@ class _SkipConnection(nn.Module):
 
 
 @dataclass(frozen=True)
-class Layers:
-    """Builds the parts of a residual U-Net.
+class UNetBuilder:
+    """A builder of the layers of a residual U-Net.
 
     Attributes:
-        spans_time: whether they take clips [B,C,T,H,W], whose length they keep, or else frames [B,C,H,W].
-        units: convolutions in each residual unit on the way down; 0 for plain convolutions.
+        spans_time: whether they are 3D and take clips [B,C,T,H,W], whose length they keep, or frames [B,C,H,W].
+        units: convolutions in each residual unit of the encoder; 0 for plain convolutions.
         dropout: the probability, after each normalisation.
     """
 
@@ -56,43 +58,54 @@ class Layers:
         return nn.Sequential(OrderedDict(model=self._build_level(inputs, channels[0], channels, is_top=True)))
 
     def _build_level(self, inputs: int, outputs: int, channels: Sequence[int], is_top: bool = False) -> nn.Module:
-        width, *below = channels
-        is_last = len(below) == 1
-        deeper = self._build_down(width, below[0], halves=False) if is_last else self._build_level(width, width, below)
+        """Build one level recursively: downsample, run the deeper levels with a skip connection, and upsample."""
+        width, *deeper_channels = channels
+        if len(deeper_channels) == 1:  # the bottleneck
+            deeper = self._build_down(width, deeper_channels[0], halves=False)
+            deeper_width = deeper_channels[0]
+        else:
+            deeper = self._build_level(width, width, deeper_channels)
+            deeper_width = width
         down = self._build_down(inputs, width, halves=True)
-        up = self._build_up(width + (below[0] if is_last else width), outputs, is_top)
+        up = self._build_up(width + deeper_width, outputs, is_top)
         return nn.Sequential(down, _SkipConnection(deeper), up)
 
     def _build_down(self, inputs: int, outputs: int, halves: bool) -> nn.Module:
-        first = self._activate(self._convolve(inputs, outputs, halves))
+        first = self._add_norm_and_activation(self._make_convolution(inputs, outputs, halves))
         if self.units <= 0:
             return first
-        others = [self._activate(self._convolve(outputs, outputs)) for _ in range(self.units - 1)]
-        is_same_shape = not halves and inputs == outputs
-        shortcut = nn.Identity() if is_same_shape else self._convolve(inputs, outputs, halves, side=3 if halves else 1)
+        others = [
+            self._add_norm_and_activation(self._make_convolution(outputs, outputs)) for _ in range(self.units - 1)
+        ]
+        shortcut: nn.Module
+        if not halves and inputs == outputs:
+            shortcut = nn.Identity()
+        else:
+            shortcut = self._make_convolution(inputs, outputs, halves, kernel_size=3 if halves else 1)
         return ResidualUnit([first, *others], shortcut)
 
     def _build_up(self, inputs: int, outputs: int, is_top: bool) -> nn.Module:
-        enlarging: nn.Module
+        upsampling: nn.Module
         if self.spans_time:
-            enlarging = nn.ConvTranspose3d(inputs, outputs, 3, (1, 2, 2), padding=1, output_padding=(0, 1, 1))
+            upsampling = nn.ConvTranspose3d(inputs, outputs, 3, (1, 2, 2), padding=1, output_padding=(0, 1, 1))
         else:
-            enlarging = nn.ConvTranspose2d(inputs, outputs, 3, 2, padding=1, output_padding=1)
+            upsampling = nn.ConvTranspose2d(inputs, outputs, 3, 2, padding=1, output_padding=1)
         if self.units <= 0:
-            return self._activate(enlarging, is_output=is_top)
-        refining = self._activate(self._convolve(outputs, outputs), is_output=is_top)
-        return nn.Sequential(self._activate(enlarging), ResidualUnit([refining], nn.Identity()))
+            return self._add_norm_and_activation(upsampling, is_output=is_top)
+        refining = self._add_norm_and_activation(self._make_convolution(outputs, outputs), is_output=is_top)
+        return nn.Sequential(self._add_norm_and_activation(upsampling), ResidualUnit([refining], nn.Identity()))
 
-    def _convolve(self, inputs: int, outputs: int, halves: bool = False, side: int = 3) -> nn.Module:
+    def _make_convolution(self, inputs: int, outputs: int, halves: bool = False, kernel_size: int = 3) -> nn.Module:
         stride = 2 if halves else 1
         if self.spans_time:
-            return nn.Conv3d(inputs, outputs, side, (1, stride, stride), side // 2)
-        return nn.Conv2d(inputs, outputs, side, stride, side // 2)
+            return nn.Conv3d(inputs, outputs, kernel_size, (1, stride, stride), kernel_size // 2)
+        return nn.Conv2d(inputs, outputs, kernel_size, stride, kernel_size // 2)
 
-    def _activate(self, convolution: nn.Module, is_output: bool = False) -> nn.Module:
+    def _add_norm_and_activation(self, convolution: nn.Module, is_output: bool = False) -> nn.Module:
         """Follow a convolution with normalisation, dropout and PReLU, unless it gives the network's output."""
         block = nn.Sequential(OrderedDict(conv=convolution))
         if not is_output:
-            norm = (nn.InstanceNorm3d if self.spans_time else nn.InstanceNorm2d)(len(convolution.get_parameter("bias")))
+            norm_class = nn.InstanceNorm3d if self.spans_time else nn.InstanceNorm2d
+            norm = norm_class(len(convolution.get_parameter("bias")))
             block.add_module("adn", nn.Sequential(OrderedDict(N=norm, D=nn.Dropout(self.dropout), A=nn.PReLU())))
         return block

@@ -9,7 +9,7 @@ from medvid_core.losses import segmentation_output
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers.pyramid import Pyramid, UpPath, resized
 from medvid_standard.unet.config import UNetConfig
-from medvid_standard.unet.residual import Layers
+from medvid_standard.unet.residual import UNetBuilder
 
 
 class _StreamingUNet(nn.Module):
@@ -34,15 +34,16 @@ class FrameUNet(_StreamingUNet):
 
     With residual units, the decoder normalises its final channels. Therefore they are used as features here, and a
     1×1 convolution computes the logits, as in the paper (Ronneberger et al., MICCAI 2015): a separately normalised
-    class would cover the same share of every frame.
+    class would cover the same fraction of every frame.
     """
 
     def __init__(self, config: UNetConfig, output: OutputSpec) -> None:
         super().__init__()
         self.output_name = output.name
-        self.spans, self.neighbours = config.time == "convolutions", config.neighbours * (config.time == "channels")
+        self.spans = config.time == "convolutions"  # a 3D U-Net
+        self.neighbours = config.neighbours if config.time == "channels" else 0
         self.sees_other_frames = self.spans or self.neighbours > 0
-        layers = Layers(spans_time=self.spans, units=config.residual_units, dropout=config.dropout)
+        layers = UNetBuilder(spans_time=self.spans, units=config.residual_units, dropout=config.dropout)
         self.net = layers.build_network(config.in_channels * (1 + 2 * self.neighbours), config.channels)
         self.head = nn.Conv2d(config.channels[0], len(output.classes), 1)
 
@@ -52,12 +53,12 @@ class FrameUNet(_StreamingUNet):
         if self.spans:
             features = self.net(video.transpose(1, 2)).transpose(1, 2).flatten(0, 1)
         else:
-            features = self.net(with_neighbours(video, self.neighbours).flatten(0, 1))
+            features = self.net(stack_neighbours(video, self.neighbours).flatten(0, 1))
         return {self.output_name: self.head(features).unflatten(0, video.shape[:2])}
 
 
 class PyramidUNet(_StreamingUNet):
-    """A U-Net whose way down is a timm network, for pretrained weights: ``video`` [B,T,C,H,W] → logits [B,T,K,H,W]."""
+    """A U-Net whose encoder is a timm network, for pretrained weights: ``video`` [B,T,C,H,W] → logits [B,T,K,H,W]."""
 
     def __init__(self, config: UNetConfig, output: OutputSpec) -> None:
         super().__init__()
@@ -77,11 +78,12 @@ class PyramidUNet(_StreamingUNet):
     def forward(self, batch: Batch) -> dict[str, Tensor]:
         """Segment every frame."""
         video = batch["video"]
-        logits = resized(self.head(self.decoder(self.encoder(video.flatten(0, 1)))).contiguous(), video)
+        features = self.decoder(self.encoder(video.flatten(0, 1)))
+        logits = resized(self.head(features).contiguous(), video)
         return {self.output_name: torch.unflatten(logits, 0, video.shape[:2])}
 
 
-def with_neighbours(video: Tensor, count: int) -> Tensor:
+def stack_neighbours(video: Tensor, count: int) -> Tensor:
     """Return each frame with those around it as further channels: [B,T,C,H,W] → [B,T,C·(2·count+1),H,W]."""
     if not count:
         return video
@@ -91,13 +93,15 @@ def with_neighbours(video: Tensor, count: int) -> Tensor:
 
 
 def build_points(config: UNetConfig, outputs: tuple[OutputSpec, ...]) -> FrameUNet | PyramidUNet:
-    """Build the per-frame U-Net with a map for each point of one output. ConfigError: there are several, or none."""
+    """Build the U-Net with a heatmap for each point of one output. ConfigError: there are several outputs, or none."""
     if len(outputs) != 1:
         names = ", ".join(output.name for output in outputs) or "none"
         raise ConfigError(f"This model finds the points of one output; requested: {names}. Choose with outputs=[…].")
-    return (PyramidUNet if config.encoder else FrameUNet)(config, outputs[0])
+    network_class = PyramidUNet if config.encoder else FrameUNet
+    return network_class(config, outputs[0])
 
 
 def build(config: UNetConfig, outputs: tuple[OutputSpec, ...]) -> FrameUNet | PyramidUNet:
     """Build the per-frame U-Net for one segmentation output."""
-    return (PyramidUNet if config.encoder else FrameUNet)(config, segmentation_output(outputs))
+    network_class = PyramidUNet if config.encoder else FrameUNet
+    return network_class(config, segmentation_output(outputs))

@@ -10,7 +10,14 @@ from medvid.statistics.mixed_model import fit
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.specs import OutputSpec
-from medvid_standard.baselines.trivial import best_threshold, carry_forward, constant, constant_mask, mixed_model, trend
+from medvid_standard.baselines.trivial import (
+    carry_forward,
+    constant,
+    find_best_threshold,
+    fit_constant_mask,
+    mixed_model,
+    trend,
+)
 
 NAN = float("nan")
 
@@ -62,7 +69,7 @@ def test_the_constant_region_has_the_largest_expected_dice():
     frequency = torch.zeros(10, 10)
     frequency[4:6, 2:8] = 0.4
     frequency[0, 0] = 0.01
-    assert best_threshold(frequency) == pytest.approx(0.4)
+    assert find_best_threshold(frequency) == pytest.approx(0.4)
 
 
 @pytest.mark.parametrize("crop", ["none", "mask"])
@@ -78,7 +85,7 @@ def test_the_constant_mask_lies_where_the_clips_show_it(vtus, crop):
     Image.fromarray(inside).save(root / "Train" / "a" / "fan.png")
     index = open_dataset(root)
     size = (30, 24) if crop == "mask" else (36, 40)
-    found = constant_mask(index.cases, index.outputs[0], ClipConfig(size=size, fan_crop=crop))
+    found = fit_constant_mask(index.cases, index.outputs[0], ClipConfig(size=size, fan_crop=crop))
     wanted = torch.zeros(1, 36, 40)
     wanted[0, 10:26, 10:28] = 1
     assert torch.equal(found > 0, (wanted[:, 4:34, 6:30] if crop == "mask" else wanted) > 0)

@@ -16,7 +16,7 @@ from medvid.evaluation.gather import Drawn
 from medvid_core import OutputSpec
 from medvid_core.metrics import ScoredCase
 from medvid_standard.losses.classes import top_k_mean
-from medvid_standard.metrics.anomaly import choose_alarms, video_scores, video_truth
+from medvid_standard.metrics.anomaly import choose_alarms, compute_video_scores, find_video_label
 
 STALL = OutputSpec(name="stall", task="anomaly", classes=("stall",))
 ALL = (
@@ -84,7 +84,7 @@ def test_videos_by_hand():
 @given(hnp.arrays(np.float64, st.integers(1, 50), elements=st.floats(-5, 5)))
 def test_video_score_is_that_of_training(scores):
     trained = top_k_mean(torch.from_numpy(scores)[None], torch.ones(1, len(scores), dtype=torch.bool))
-    assert video_scores(scores) == pytest.approx((trained.item(), scores.max()))
+    assert compute_video_scores(scores) == pytest.approx((trained.item(), scores.max()))
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_video_score_is_that_of_training(scores):
     ],
 )
 def test_truth_of_a_video(frames, video, expected):
-    assert video_truth(case([0, 0, 0], frames, video), STALL) == pytest.approx(expected, nan_ok=True)
+    assert find_video_label(case([0, 0, 0], frames, video), STALL) == pytest.approx(expected, nan_ok=True)
 
 
 def test_frames_of_a_normal_video_are_normal():

@@ -40,7 +40,7 @@ def volume(length, width, cut=1.0) -> float:
 
 def measured(name, mask, spacing, other=None) -> float:
     one = discs(mask, spacing)
-    return create_metric(name, [LV]).volume_ml(one, one if other is None else discs(other, spacing))
+    return create_metric(name, [LV]).compute_volume_ml(one, one if other is None else discs(other, spacing))
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -89,7 +89,7 @@ def test_two_views_of_an_ellipsoid_with_three_axes():
 def test_of_two_lengths_discs_take_the_longer_and_areas_the_shorter():
     one, other = np.full(DISCS + 1, 30.0), np.full(DISCS + 1, 40.0)
     one[DISCS], other[DISCS] = 80, 90
-    simpson, area_length = (create_metric(name, [LV]).volume_ml(one, other) for name in NAMES)
+    simpson, area_length = (create_metric(name, [LV]).compute_volume_ml(one, other) for name in NAMES)
     assert simpson == pytest.approx(math.pi / 4 * 90 * 30 * 40 / 1000)
     assert area_length == pytest.approx(8 * (30 * 80) * (40 * 90) / (3 * math.pi * 80) / 1000)
 

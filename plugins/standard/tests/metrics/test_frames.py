@@ -12,7 +12,7 @@ from sklearn import metrics as sk
 from medvid import create_metric
 from medvid_core import ConfigError, OutputSpec
 from medvid_core.metrics import ScoredCase
-from medvid_standard.metrics.frames import edit_score, matched_segments
+from medvid_standard.metrics.frames import count_segment_matches, edit_score
 
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
 ALL = ("frame-accuracy", "frame-f1", "segmental-f1", "edit-score")
@@ -66,7 +66,7 @@ def test_segments_by_hand():
 
 def test_a_true_segment_is_found_once():
     """Two predicted halves of one segment: the second is in excess."""
-    assert matched_segments(np.array([0] * 9), np.array([0, 0, 0, 0, 1, 0, 0, 0, 0]), 0.25).tolist() == [1, 2, 0]
+    assert count_segment_matches(np.array([0] * 9), np.array([0, 0, 0, 0, 1, 0, 0, 0, 0]), 0.25).tolist() == [1, 2, 0]
 
 
 def test_counts_of_segments_are_summed_over_videos():

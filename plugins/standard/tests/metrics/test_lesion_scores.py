@@ -19,7 +19,7 @@ from medvid_core.data.cases import Case
 from medvid_core.metrics import ScoredFrames
 from medvid_core.plugins import registry
 from medvid_core.specs import MetricSpec, OutputSpec
-from medvid_standard.metrics.lesions import match_pieces
+from medvid_standard.metrics.lesions import match_components
 
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("polyp",), lesions=("polyp",))
 
@@ -70,7 +70,7 @@ def test_false_alarms_are_counted_as_they_are_listed(between, count):
 
 def test_the_scores_share_one_matching():
     frames = ScoredFrames(torch.ones(1, 1, 4, 4), torch.ones(1, 4, 4), torch.ones(1, dtype=bool))
-    with mock.patch("medvid_standard.metrics.lesions.match_pieces", wraps=match_pieces) as matching:
+    with mock.patch("medvid_standard.metrics.lesions.match_components", wraps=match_components) as matching:
         for name in ("lesions-found", "false-alarms-a-minute", "empty-frames-marked"):
             build_metric(registry().get(MetricSpec, name), (OUTPUT,)).per_frame(frames)
     assert matching.call_count == 1
@@ -101,8 +101,8 @@ def test_a_still_has_false_alarms_but_no_minutes():
 def test_pieces_match_one_to_one_from_a_tenth_of_overlap(drawn, marked, found, false):
     drawn, marked = (np.array([list(row)]) == "x" for row in (drawn, marked))
     drawn, marked = (np.repeat(each, 4, axis=0) for each in (drawn, marked))
-    matches = match_pieces(drawn, marked, marked * 0.9)
-    assert (matches.drawn[:, 0].sum(), (matches.candidates[:, 2] == 0).sum()) == (found, false)
+    matches = match_components(drawn, marked, marked * 0.9)
+    assert (matches.annotated[:, 0].sum(), (matches.candidates[:, 2] == 0).sum()) == (found, false)
 
 
 def test_the_threshold_rises_only_while_it_removes_false_alarms_and_keeps_the_lesions():

@@ -10,7 +10,7 @@ from medvid import create_metric
 from medvid.evaluation.best_threshold import at_best_thresholds
 from medvid_core import OutputSpec
 from medvid_core.metrics.base import Metric, ScoredFrames
-from medvid_standard.metrics.thresholds import confusion_above, stretched
+from medvid_standard.metrics.thresholds import count_confusion_at_thresholds, min_max_normalise
 
 BINARY = OutputSpec(name="mask", task="segmentation", classes=("lesion",))
 MULTI = OutputSpec(name="mask", task="segmentation", classes=("background", "solid", "non-solid"))
@@ -42,7 +42,7 @@ def test_counts_at_every_threshold():
     valid = torch.rand(2, 5, 4, generator=g) > 0.2
     thresholds = torch.linspace(0, 1, 9)
     for at_least in (False, True):
-        found = confusion_above(p, annotated, valid, thresholds, at_least)
+        found = count_confusion_at_thresholds(p, annotated, valid, thresholds, at_least)
         for number, threshold in enumerate(thresholds):
             called = p >= threshold if at_least else p > threshold
             pairs = ((called, annotated), (called, ~annotated), (~called, annotated), (~called, ~annotated))
@@ -122,8 +122,8 @@ def test_classes_are_decided_each_by_itself():
 
 def test_stretching_sees_annotated_pixels_alone():
     frames = picture([0.2, 0.6, 0.4, 0.9], [1, 0, 0, 255])
-    torch.testing.assert_close(stretched(frames).flatten(), torch.tensor([0.0, 1.0, 0.5, 0.0]).double())
-    assert stretched(picture([0.3, 0.3], [1, 0])).flatten().tolist() == pytest.approx([0.3, 0.3])
+    torch.testing.assert_close(min_max_normalise(frames).flatten(), torch.tensor([0.0, 1.0, 0.5, 0.0]).double())
+    assert min_max_normalise(picture([0.3, 0.3], [1, 0])).flatten().tolist() == pytest.approx([0.3, 0.3])
 
 
 def test_every_class_has_its_own_threshold():

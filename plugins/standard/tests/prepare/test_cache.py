@@ -18,7 +18,7 @@ from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_stream
 from medvid_core.errors import CacheError, DataError
 from medvid_standard.prepare.cache import BusyError, Cache
-from medvid_standard.prepare.stages import Made, Stage, all_ready, identity, prepare_case, wanted
+from medvid_standard.prepare.stages import Made, Stage, all_ready, describe_content, prepare_case, wanted
 
 CPU = torch.device("cpu")
 
@@ -113,11 +113,11 @@ def test_another_input_is_another_result(cache, stages, case):
 
 def test_a_drawn_video_is_known_by_its_pictures(cache, monkeypatch):
     """Another way of drawing under the same name and options is another content."""
-    before = identity(drawn(), ["video"], cache)
+    before = describe_content(drawn(), ["video"], cache)
     real = draw
     monkeypatch.setattr(f"{__name__}.draw", lambda source, frames: real(source, frames) + 1)
     monkeypatch.setattr("medvid_core.data.readers.resolve", lambda reference: draw)
-    assert identity(drawn(), ["video"], cache) != before
+    assert describe_content(drawn(), ["video"], cache) != before
 
 
 def test_files_are_known_by_their_content(cache, tmp_path):
@@ -126,8 +126,8 @@ def test_files_are_known_by_their_content(cache, tmp_path):
     one.write_bytes(b"abc")
     two.write_bytes(b"abc")
     os.utime(two, (1, 1))
-    same = [identity(replace(drawn(), streams={"video": Source(reader="video", paths=(str(p),))}), ["video"], cache)
-            for p in (one, two)]  # fmt: skip
+    sources = [Source(reader="video", paths=(str(path),)) for path in (one, two)]
+    same = [describe_content(replace(drawn(), streams={"video": source}), ["video"], cache) for source in sources]
     assert same[0] == same[1], "neither place nor age counts"
     one.write_bytes(b"abd")
     assert cache.file_hash(one) != cache.file_hash(two)
@@ -264,12 +264,12 @@ def test_a_file_system_without_locks(cache, monkeypatch):
         cache.get("key", lambda folder: {})
     (cache.root / "unfinished" / "dead").mkdir(parents=True)
     with pytest.raises(CacheError, match="has no locks"):
-        cache.sweep()
+        cache.remove_abandoned()
 
 
 def test_one_that_does_not_wait_says_that_another_is_at_it(cache):
     eager = Cache(cache.root, wait=False)
-    with cache._locked("key"), pytest.raises(BusyError):
+    with cache._lock("key"), pytest.raises(BusyError):
         eager.get("key", lambda folder: pytest.fail("made twice"))
     assert eager.get("key", lambda folder: {"made": "now"}).computed
 
@@ -369,12 +369,12 @@ def test_what_another_process_is_at_is_not_swept_away(tmp_path):
     mine, dead = cache.root / "unfinished" / "mine", cache.root / "unfinished" / "dead"
     mine.mkdir(parents=True)
     dead.mkdir()
-    with cache._locked("mine") as held:
+    with cache._lock("mine") as held:
         assert held
-        Cache(cache.root).sweep()
+        Cache(cache.root).remove_abandoned()
         assert mine.is_dir()
     assert not dead.exists()
-    Cache(cache.root).sweep()
+    Cache(cache.root).remove_abandoned()
     assert not mine.exists()
 
 

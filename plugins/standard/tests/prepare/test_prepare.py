@@ -21,7 +21,7 @@ from medvid_core.data.cases import Case, Index, Source
 from medvid_core.errors import CacheError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.prepare import helpers
-from medvid_standard.prepare.helpers import helped
+from medvid_standard.prepare.helpers import run_helpers
 from medvid_standard.prepare.staged import Staged
 from medvid_standard.prepare.stages import Made, Stage
 
@@ -154,7 +154,7 @@ def many_cases() -> tuple[list[Case], Staged]:
 @pytest.mark.slow
 def test_other_processors_fill_the_same_cache(tmp_path):
     cases, many = many_cases()
-    with helped(cases, many, tmp_path, 2) as done:
+    with run_helpers(cases, many, tmp_path, 2) as done:
         deadline = time.monotonic() + 120
         while len(list(tmp_path.glob("entries/*/*"))) < len(cases) and time.monotonic() < deadline:
             time.sleep(0.1)
@@ -192,7 +192,7 @@ def test_without_helpers_nothing_is_lost(tmp_path, monkeypatch):
         raise OSError("no memory")
 
     monkeypatch.setattr(helpers.subprocess, "Popen", popen)
-    with helped(cases, many, tmp_path, 2) as done:
+    with run_helpers(cases, many, tmp_path, 2) as done:
         pass
     assert done == {}
 

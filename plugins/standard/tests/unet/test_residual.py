@@ -4,7 +4,7 @@ import pytest
 import torch
 from monai.networks.nets import UNet
 
-from medvid_standard.unet.residual import Layers
+from medvid_standard.unet.residual import UNetBuilder
 
 
 @pytest.mark.parametrize("spans_time", [False, True])
@@ -17,7 +17,7 @@ def test_it_equals_monais(spans_time, units, channels):
     theirs = UNet(2 + spans_time, 3, channels[0], channels, strides, num_res_units=units, dropout=0.1)
     expected = theirs(video)
     torch.manual_seed(0)
-    ours = Layers(spans_time, units, dropout=0.1).build_network(3, channels)
+    ours = UNetBuilder(spans_time, units, dropout=0.1).build_network(3, channels)
     assert torch.equal(ours(video), expected)
     assert list(ours.state_dict()) == list(theirs.state_dict())
     assert [name for name, _ in ours.named_modules()] == [name for name, _ in theirs.named_modules()]
