@@ -1,1 +1,1 @@
-"""Clinical measurements: the ventricle and its beat, and the gate that checks each value."""
+"""Clinical measurements from predicted masks, such as the ejection fraction, and the validity checks on each value."""

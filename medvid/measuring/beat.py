@@ -1,4 +1,9 @@
-"""End diastole and end systole in masks of the left ventricle, and what keeps a ventricle from being measured."""
+"""Detect heartbeats in masks of the left ventricle: the frames of end diastole (ED) and end systole (ES).
+
+The volume in each frame, by the method of discs, forms a curve. Its peaks are end diastoles, and the troughs that
+follow are end systoles. Frames with failed masks are interpolated, and each candidate beat is checked for a plausible
+duration and shape. If no beat passes, the result is a `Reason` instead.
+"""
 
 import itertools
 import re
@@ -12,316 +17,358 @@ from scipy import ndimage
 
 from medvid.measuring.reasons import Reason
 from medvid.measuring.shapes import fill_holes, find_box, largest_piece, list_rim
-from medvid.measuring.ventricle import DISCS, UNKNOWN, Surroundings, average_discs, discs, ejected, summed_discs
+from medvid.measuring.ventricle import DISCS, NO_SURROUNDINGS, Surroundings, average_discs, discs, ejected, summed_discs
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.data.cases import Case
 
-_JUMP, _FASTEST = 0.5, 8.0
-"""No heart changes by this share of its largest volume between two frames, and by this many volumes a second."""
-_FAILED, _GAP_S = 0.1, 0.07
-"""Frames whose mask has failed are left out, up to this share of a clip and this long in a row."""
-_MOST_FAILED, _MARGIN = 0.5, 2
-"""With more, up to this share, only those beats count that keep this many frames away from them."""
+# Limits on the volume curve.
+_MAX_STEP_FRACTION = 0.5
+_MAX_VOLUMES_PER_S = 8.0
+"""No heart changes both by this fraction of its largest volume between two frames, and by this many volumes/s."""
+_DENSE_INTERVAL_S = 0.05
+_MAX_ROUGHNESS = 0.6
+"""At frame intervals up to this, steps of the curve have less than this fraction of the power that white noise has."""
+MASK_NOISE_PERCENT = 5
+"""The volumes from a still image can vary by this many percent. A smaller stroke counts only between named frames."""
+_VOLUME_TOLERANCE = 0.1
+"""Volumes that differ by less than this fraction of the stroke volume count as equal."""
+_MIN_SYSTOLE_S = 0.15
+MIN_CINE_FRAMES = 5
+"""A clip that is shorter than either of these cannot hold a systole."""
+
+# Frames whose mask has failed.
+_MAX_SKIPPED_FRACTION = 0.1
+_MAX_GAP_S = 0.07
+"""Failed frames are simply skipped if they are at most this fraction of a clip, and no run of them is longer."""
+_MAX_FAILED_FRACTION = 0.5
+_GAP_MARGIN_FRAMES = 2
+"""With more, up to this fraction, only those beats count that are at least this many frames away from them."""
+_MIN_COMPONENT_FRACTION = 0.75
+"""Only the largest connected component of a mask is measured. It must hold this fraction of the area."""
+_MAX_BORDER_CONTACT = 0.4
+"""A mask is cut off if it lies along a border for this fraction of the square root of its area."""
+
+# Limits on a single beat.
 _SYSTOLE_LIMITS_S = (0.13, 1.5)
 """The shortest and the longest time from the largest to the smallest volume. A slower change may be breathing."""
-_LONGEST_BEAT_S = 4.0
-_WEAKEST = 1 / 6
-"""Any beat is seen if its stroke has this share of the curve's range, and stands out from the noise."""
-WOBBLE = 5
-"""The masks of a still picture can vary by so many percent. A smaller stroke counts only between named frames."""
-_DETOUR, _MOST_NOISE, _FEWEST_FOR_NOISE = 1.6, 0.17, 15
-"""As multiples of the stroke volume, the limits of the way from one end of a beat to the other, and of the median
-second difference. The latter holds only for curves of so many frames."""
-_DENSE_S, _ROUGH = 0.05, 0.6
-"""Frames this close resemble their neighbours: their steps have less than this share of the power of white noise."""
-_IN_ONE_PIECE = 0.75
-"""Only the largest piece of a mask is measured: it must hold this share of the area."""
-_CUT = 0.4
-"""A mask is cut off if it lies along a border for this share of the square root of its area."""
-_AREA_SLACK = 6
-"""By so many points, changes of shape can take an ejection fraction beyond what the areas allow."""
-_SYSTOLE_S = 0.15
-FEWEST_FRAMES = 5
-"""No systole is shorter, and no cine has fewer frames."""
-FEWEST_STEPS = 3
-"""In a cine, end systole is at least so many frames away from end diastole."""
-_COARSE_S = 0.035
+_MAX_BEAT_S = 4.0
+MIN_SYSTOLE_FRAMES = 3
+"""In a cine, end systole is at least this many frames away from end diastole."""
+_MIN_STROKE_FRACTION = 1 / 6
+"""A beat is detected if its stroke volume is this fraction of the curve's range, and stands out from the noise."""
+_MAX_TOTAL_VARIATION = 1.6
+"""The largest sum of absolute steps from one end of a beat to the other, as a multiple of the stroke volume."""
+_MAX_NOISE = 0.17
+_MIN_FRAMES_FOR_NOISE = 15
+"""The largest median second difference, as a fraction of the stroke volume. It applies from this many frames on."""
+_MAX_STROKE_PER_FRAME = 0.75
+"""A mask that loses this fraction of the stroke volume from one frame to the next has collapsed."""
+_EF_AREA_TOLERANCE = 6
+"""By this many points, changes of shape can take an ejection fraction beyond the range that the areas allow."""
+_COARSE_INTERVAL_S = 0.035
 _COARSE_STEPS = 5
-"""With frames this far apart, a fast heart contracts in at most so many steps, and its curve can pass for noise."""
-_STEEPEST = 0.75
-"""A mask that loses this share of the stroke volume from one frame to the next has collapsed."""
-_NOISE = 0.1
-"""Volumes that differ by less than this share of the stroke volume count as equal."""
-_LEVEL_FULL = 0.6
-_LEVEL_EMPTY = 0.4
-"""The volume levels off where it changes by less than this share of its fastest change, at end diastole and at end
-systole. What a clip may then lack of either costs about 3 points of the ejection fraction."""
-_FEWEST_FOR_FIT = 6
-"""A curve is fitted to a contraction of so many frames."""
-_USUAL_SYSTOLE_S = 0.26
-_ERRORS = 1.0
-"""A clip of this length counts as partial only if that is clear by this multiple of the standard error."""
+"""With frames this far apart, a fast heart contracts in at most this many steps, and its curve can look like noise."""
 
-_Ends = tuple[int, int]
+# Clips that may hold only part of a beat.
+_PLATEAU_SLOPE_ED = 0.6
+_PLATEAU_SLOPE_ES = 0.4
+"""The volume has reached its plateau where its slope is below this fraction of the steepest, at end diastole and at end
+systole. What a clip may then lack of either costs about 3 points of the ejection fraction."""
+_MIN_FRAMES_FOR_FIT = 6
+"""A cubic is fitted to a contraction of at least this many frames."""
+_USUAL_SYSTOLE_S = 0.26
+_NUM_STANDARD_ERRORS = 1.0
+"""A clip as long as a usual systole counts as partial only if that is clear by this many standard errors."""
+
+_BeatFrames = tuple[int, int]
+"""The frame indices of a beat's end diastole and end systole."""
 MapFrames = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
+"""The built-in ``map``, or a parallel replacement."""
 
 
 @dataclass(frozen=True)
 class Beat:
-    """End diastole and end systole in a video.
+    """The beats that were detected in a video, and their mean.
 
     Attributes:
-        frames: those of the beat nearest to the mean, counted from 0; empty if none was measured.
+        frames: end diastole and end systole of the beat nearest to the mean, counted from 0; empty if there is none.
         discs: the mean discs [2,DISCS+1] of all beats, see `medvid.measuring.ventricle.discs`; empty likewise.
-        obstacle: why none was measured.
+        failure_reason: why none was measured.
         fractions: the ejection fraction of each beat, in percent.
-        each: the frames and the discs of each beat.
-        left_out: how many further beats could not be measured.
-        interruptions: frames in which a beat was left out, or may be hidden. No interval between beats may span one.
+        per_beat: the frames and the discs of each beat.
+        num_excluded: how many further beats could not be measured.
+        interruptions: frames in which a beat was excluded, or may be hidden. No interval between beats may span one.
     """
 
     frames: tuple[int, ...]
     discs: Floats
-    obstacle: str = ""
+    failure_reason: str = ""
     fractions: tuple[float, ...] = ()
-    each: Sequence[tuple[Sequence[int], Floats]] = ()
-    left_out: int = 0
+    per_beat: Sequence[tuple[Sequence[int], Floats]] = ()
+    num_excluded: int = 0
     interruptions: tuple[int, ...] = ()
 
 
-class _Stretch(NamedTuple):
-    """The usable beats of some frames, or else the obstacle; and the end systoles of those that are left out."""
+class _SegmentBeats(NamedTuple):
+    """The usable beats of one segment of a video, or else why there are none; and the end systoles of excluded ones."""
 
-    beats: Sequence[_Ends] = ()
-    obstacle: str = ""
-    left_out: Sequence[int] = ()
+    beats: Sequence[_BeatFrames] = ()
+    failure_reason: str = ""
+    excluded: Sequence[int] = ()
 
 
-def outline(mask: Bools, pixel: tuple[float, float], around: Surroundings = UNKNOWN) -> tuple[Floats, str]:
-    """Return the discs of a cavity [H,W], and why they are not those of a whole ventricle, or nothing."""
-    piece = largest_piece(mask)
-    area = np.count_nonzero(piece)
+def outline(
+    mask: Bools, pixel: tuple[float, float], surroundings: Surroundings = NO_SURROUNDINGS
+) -> tuple[Floats, str]:
+    """Return the discs of a cavity [H,W], and why they are not those of a whole ventricle (empty if they are)."""
+    cavity = largest_piece(mask)
+    area = np.count_nonzero(cavity)
     if not area:
-        return discs(piece, pixel), Reason.MISSING
-    found = discs(fill_holes(find_box(piece).cut(piece)), pixel, around)  # papillary muscles count as cavity
-    if area < _IN_ONE_PIECE * np.count_nonzero(mask):
-        return found, Reason.PIECES
-    return found, Reason.CUT if is_cut_off(piece, around) else ""
+        return discs(cavity, pixel), Reason.MISSING
+    cavity_discs = discs(
+        fill_holes(find_box(cavity).cut(cavity)), pixel, surroundings
+    )  # papillary muscles count as cavity
+    if area < _MIN_COMPONENT_FRACTION * np.count_nonzero(mask):
+        return cavity_discs, Reason.PIECES
+    return cavity_discs, Reason.CUT if is_cut_off(cavity, surroundings) else ""
 
 
-def is_cut_off(piece: Bools, around: Surroundings) -> bool:
-    """Whether the outline of a chamber [H,W] runs along the border of the picture or of the sector."""
-    along = [side.sum() for side in (piece[0], piece[-1], piece[:, 0], piece[:, -1])]
-    if around.sector_edge is not None and (around.sector_edge & piece).any():
-        rows, columns = list_rim(piece).T
-        along.append(around.sector_edge[rows, columns].sum())
-    return bool(max(along) > _CUT * np.count_nonzero(piece) ** 0.5)
+def is_cut_off(chamber: Bools, surroundings: Surroundings) -> bool:
+    """Return whether the outline of a chamber [H,W] runs along the border of the image or of the sector."""
+    contact_lengths = [side.sum() for side in (chamber[0], chamber[-1], chamber[:, 0], chamber[:, -1])]
+    if surroundings.sector_edge is not None and (surroundings.sector_edge & chamber).any():
+        rows, columns = list_rim(chamber).T
+        contact_lengths.append(surroundings.sector_edge[rows, columns].sum())
+    return bool(max(contact_lengths) > _MAX_BORDER_CONTACT * np.count_nonzero(chamber) ** 0.5)
 
 
 def find_beat(
     masks: Iterable[Bools],
     pixel: tuple[float, float],
     seconds: float | None = None,
-    doubts: Sequence[str] = (),
+    frame_warnings: Sequence[str] = (),
     cuts: Sequence[int] = (),
-    survey: Callable[[int], Surroundings] = lambda frame: UNKNOWN,
+    get_surroundings: Callable[[int], Surroundings] = lambda frame: NO_SURROUNDINGS,
     map_frames: MapFrames = map,
 ) -> Beat:
-    """Find end diastole and end systole of every beat, in the stretch that has the most beats.
+    """Find end diastole and end systole of every beat, in the segment of the video that has the most beats.
 
     Args:
         masks: the cavity [H,W] in every frame.
         pixel: a pixel's height and width.
         seconds: from the first frame to the last; None if unknown.
-        doubts: for each frame, why its mask is not trusted; empty if it is.
-        cuts: the frames with which a further stretch begins.
-        survey: returns what lies around the cavity in a frame.
+        frame_warnings: for each frame, why its mask is not trusted; empty if it is.
+        cuts: the first frames of new segments, across which volumes cannot be compared.
+        get_surroundings: returns what lies around the cavity in a frame.
         map_frames: is used in place of ``map``, such as a pool of threads.
     """
     unmeasured = np.full(DISCS + 1, np.nan)
 
     def measure(numbered: tuple[int, tuple[Bools, str]]) -> tuple[Floats, str]:
-        frame, (mask, doubt) = numbered
-        return (unmeasured, doubt) if doubt else outline(mask, pixel, survey(frame))
+        frame, (mask, warning) = numbered
+        return (unmeasured, warning) if warning else outline(mask, pixel, get_surroundings(frame))
 
-    outlines = list(map_frames(measure, enumerate(itertools.zip_longest(masks, doubts))))
-    measured = np.array([each for each, _ in outlines])
-    volumes = np.array([summed_discs(each, each) for each in measured])
-    faults = [fault for _, fault in outlines]
-    interval = (seconds or 0) / max(1, len(volumes) - 1)
-    stretches = {
-        range(start, stop): _list_beats(volumes[start:stop], faults[start:stop], interval)
+    outlines = list(map_frames(measure, enumerate(itertools.zip_longest(masks, frame_warnings))))
+    measured = np.array([frame_discs for frame_discs, _ in outlines])
+    volumes = np.array([summed_discs(frame_discs, frame_discs) for frame_discs in measured])
+    problems = [problem for _, problem in outlines]
+    interval_s = (seconds or 0) / max(1, len(volumes) - 1)
+    segments = {
+        range(start, stop): _list_beats(volumes[start:stop], problems[start:stop], interval_s)
         for start, stop in itertools.pairwise([0, *cuts, len(volumes)])
     }
-    span = max(stretches, key=lambda frames: (len(stretches[frames].beats), len(frames)))
-    chosen = stretches[span]
-    if chosen.obstacle:
-        return Beat((), measured[:0], chosen.obstacle)
-    ends = np.add(chosen.beats, span.start)
-    reasons = [faults[large] or faults[small] or judge_areas(measured[[large, small]]) for large, small in ends]
+    best_frames = max(segments, key=lambda frames: (len(segments[frames].beats), len(frames)))
+    best_segment = segments[best_frames]
+    if best_segment.failure_reason:
+        return Beat((), measured[:0], best_segment.failure_reason)
+    ends = np.add(best_segment.beats, best_frames.start)
+    reasons = [problems[ed] or problems[es] or judge_areas(measured[[ed, es]]) for ed, es in ends]
     if all(reasons):
         return Beat((), measured[:0], statistics.mode(reasons))
     is_measured = np.array([not reason for reason in reasons])
-    interruptions = [span.start + frame for frame in chosen.left_out]
-    interruptions += [*ends[~is_measured, 1].tolist(), *_list_gaps(faults, interval)]
+    interruptions = [best_frames.start + frame for frame in best_segment.excluded]
+    interruptions += [*ends[~is_measured, 1].tolist(), *_list_gaps(problems, interval_s)]
     ends = ends[is_measured]
     fractions = ejected(*volumes[ends].T)
     return Beat(
         frames=tuple(ends[abs(fractions - fractions.mean()).argmin()].tolist()),
         discs=average_discs(measured[ends]),
         fractions=tuple(fractions.tolist()),
-        each=list(zip(ends.tolist(), measured[ends], strict=True)),
-        left_out=sum(len(stretch.beats) + len(stretch.left_out) for stretch in stretches.values()) - len(ends),
+        per_beat=list(zip(ends.tolist(), measured[ends], strict=True)),
+        num_excluded=sum(len(segment.beats) + len(segment.excluded) for segment in segments.values()) - len(ends),
         interruptions=tuple(sorted(interruptions)),
     )
 
 
-def _list_gaps(faults: Sequence[str], interval: float) -> list[int]:
+def _list_gaps(problems: Sequence[str], interval_s: float) -> list[int]:
     """Return the middle of each run of failed frames that is long enough to hide an end of a beat."""
-    runs, _ = ndimage.label([fault not in ("", Reason.CUT) for fault in faults])
-    gaps = [gap for (gap,) in ndimage.find_objects(runs) if not _is_short_gap(gap.stop - gap.start, interval)]
+    runs, _ = ndimage.label([problem not in ("", Reason.CUT) for problem in problems])
+    gaps = [gap for (gap,) in ndimage.find_objects(runs) if not _is_short_gap(gap.stop - gap.start, interval_s)]
     return [(gap.start + gap.stop) // 2 for gap in gaps]
 
 
 def judge_areas(ends: Floats) -> str:
-    """Say why the discs [2,DISCS+1] at end diastole and end systole cannot both be right; empty if they can.
+    """Return why the discs [2,DISCS+1] at end diastole and end systole contradict their areas; empty if they do not.
 
     The volume falls like the area if a ventricle only shortens, and like its square if it only narrows.
     """
-    large, small = ends[:, :DISCS].sum(1) * ends[:, DISCS]
-    fraction = ejected(*(summed_discs(each, each) for each in ends))
-    least, most = sorted([ejected(large, small), ejected(large**2, small**2)])
-    return Reason.AREAS if fraction < least - _AREA_SLACK or fraction > most + _AREA_SLACK else ""
+    ed_area, es_area = ends[:, :DISCS].sum(1) * ends[:, DISCS]
+    fraction = ejected(*(summed_discs(frame_discs, frame_discs) for frame_discs in ends))
+    min_ef, max_ef = sorted([ejected(ed_area, es_area), ejected(ed_area**2, es_area**2)])
+    return Reason.AREAS if fraction < min_ef - _EF_AREA_TOLERANCE or fraction > max_ef + _EF_AREA_TOLERANCE else ""
 
 
-def _list_beats(volumes: Floats, faults: Sequence[str], interval: float) -> _Stretch:
-    """Return both ends of each usable beat in a stretch, or why none is usable.
+def _list_beats(volumes: Floats, problems: Sequence[str], interval_s: float) -> _SegmentBeats:
+    """Return end diastole and end systole of each usable beat in a segment, or why none is usable.
 
-    At the ends of the stretch, and beside a gap, an extreme may be hidden.
+    At the ends of the segment, and beside a gap of failed frames, the true extreme of the volume may be hidden.
+
+    Args:
+        volumes: the volume in each frame, [T].
+        problems: for each frame, why its mask has failed; empty if it has not.
+        interval_s: the time between frames; 0 if unknown.
     """
-    reasons = [fault for fault in faults if fault not in ("", Reason.CUT)]
-    failed, reason = np.isin(faults, reasons), statistics.mode(reasons or [Reason.JUMPS])
-    if failed.mean() > _MOST_FAILED:
-        return _Stretch(obstacle=reason)
-    failed |= _spikes(_bridged(volumes, failed), interval)
-    sound, has_gaps = np.flatnonzero(~failed), not _can_be_left_out(failed, interval)
-    curve = _bridged(volumes, failed)[sound[0] : sound[-1] + 1]
-    obstacle = beat_obstacle(curve, interval * np.ptp(sound) or None)
-    if obstacle not in ("", Reason.PARTIAL):
-        return _Stretch(obstacle=reason if has_gaps else obstacle)
-    beats = [(int(sound[large]), int(sound[small])) for large, small in _find_contractions(volumes[sound], interval)]
-    beats = [(large, small) for large, small in beats if not obstacle or large > sound[1]]
-    hidden = []
+    reasons = [problem for problem in problems if problem not in ("", Reason.CUT)]
+    failed = np.isin(problems, reasons)
+    commonest_reason = statistics.mode(reasons or [Reason.JUMPS])
+    if failed.mean() > _MAX_FAILED_FRACTION:
+        return _SegmentBeats(failure_reason=commonest_reason)
+    failed |= _find_spikes(_interpolate_failed(volumes, failed), interval_s)
+    valid = np.flatnonzero(~failed)
+    has_gaps = not _can_skip_frames(failed, interval_s)
+    curve = _interpolate_failed(volumes, failed)[valid[0] : valid[-1] + 1]
+    curve_problem = beat_obstacle(curve, interval_s * np.ptp(valid) or None)
+    if curve_problem not in ("", Reason.PARTIAL):
+        return _SegmentBeats(failure_reason=commonest_reason if has_gaps else curve_problem)
+
+    beats = [(int(valid[ed]), int(valid[es])) for ed, es in _find_contractions(volumes[valid], interval_s)]
+    if curve_problem:  # a partial clip: a beat that starts in its first two frames may have begun earlier
+        beats = [(ed, es) for ed, es in beats if ed > valid[1]]
+    beats_near_gaps = []
     if has_gaps:
-        is_hidden = np.pad(failed, _MARGIN)
-        hidden = [(large, small) for large, small in beats if is_hidden[large : small + 2 * _MARGIN + 1].any()]
-        beats = [ends for ends in beats if ends not in hidden]
-    elif len(beats) < 2 and not obstacle:
-        beats = [(int(sound[volumes[sound].argmax()]), int(sound[volumes[sound].argmin()]))]
+        padded_failed = np.pad(failed, _GAP_MARGIN_FRAMES)
+        beats_near_gaps = [(ed, es) for ed, es in beats if padded_failed[ed : es + 2 * _GAP_MARGIN_FRAMES + 1].any()]
+        beats = [ends for ends in beats if ends not in beats_near_gaps]
+    elif len(beats) < 2 and not curve_problem:  # a single beat: take the extremes of the whole curve
+        beats = [(int(valid[volumes[valid].argmax()]), int(valid[volumes[valid].argmin()]))]
     if not beats:
-        return _Stretch(obstacle=reason if has_gaps else Reason.PARTIAL)
-    possible = [ends for ends in beats if _is_heartbeat(curve, ends[0] - sound[0], ends[1] - sound[0], interval)]
-    is_regular = 4 * len(possible) >= 3 * len(beats) and (len(possible) + 1) * _LONGEST_BEAT_S > interval * len(sound)
-    rejected = [ends for ends in beats if ends not in possible]
-    if not is_regular:
-        return _Stretch(obstacle=Reason.COARSE if _are_undersampled(rejected, interval) else Reason.NO_BEAT)
-    return _Stretch(possible, left_out=[small for _, small in (*hidden, *rejected)])
+        return _SegmentBeats(failure_reason=commonest_reason if has_gaps else Reason.PARTIAL)
+
+    plausible = [(ed, es) for ed, es in beats if _is_heartbeat(curve, ed - valid[0], es - valid[0], interval_s)]
+    rejected = [ends for ends in beats if ends not in plausible]
+    are_most_plausible = 4 * len(plausible) >= 3 * len(beats)
+    are_frequent_enough = (len(plausible) + 1) * _MAX_BEAT_S > interval_s * len(valid)
+    if not (are_most_plausible and are_frequent_enough):
+        return _SegmentBeats(
+            failure_reason=Reason.COARSE if _are_undersampled(rejected, interval_s) else Reason.NO_BEAT
+        )
+    return _SegmentBeats(plausible, excluded=[es for _, es in (*beats_near_gaps, *rejected)])
 
 
-def _are_undersampled(contractions: Sequence[_Ends], interval: float) -> bool:
+def _are_undersampled(contractions: Sequence[_BeatFrames], interval_s: float) -> bool:
     """Whether most of these span few frames, at a frame rate at which a true systole can be as short."""
-    short = [(large, small) for large, small in contractions if abs(small - large) <= _COARSE_STEPS]
-    return interval >= _COARSE_S and 2 * len(short) > len(contractions)
+    short = [(ed, es) for ed, es in contractions if abs(es - ed) <= _COARSE_STEPS]
+    return interval_s >= _COARSE_INTERVAL_S and 2 * len(short) > len(contractions)
 
 
-def _is_heartbeat(curve: Floats, large: int, small: int, interval: float) -> bool:
+def _is_heartbeat(curve: Floats, ed: int, es: int, interval_s: float) -> bool:
     """Whether the volume goes steadily from one of these frames to the other, in a time that a heart could take."""
-    first, last = sorted((large, small))
-    stroke = curve[large] - curve[small]
-    is_long_enough = last - first >= FEWEST_STEPS and not 0 < (last - first) * interval < _SYSTOLE_LIMITS_S[0]
-    # A slow heart rests for long when it is full, so only the way from there counts.
-    way = curve[first : last + 1] if large < small else curve[first : last + 1][::-1]
-    way = way[np.flatnonzero(way >= curve[large] - _NOISE * stroke).max(initial=0) :]
-    longest_s = _SYSTOLE_LIMITS_S[1] if large < small else _LONGEST_BEAT_S - _SYSTOLE_LIMITS_S[1]
-    is_timely = is_long_enough and (len(way) - 1) * interval <= longest_s
-    most_noise = _MOST_NOISE + (interval / _SYSTOLE_S) ** 2 / 2  # between distant frames, a true beat bends sharply
-    steps = np.abs(np.diff(way))
-    is_steady = steps.sum() < _DETOUR * stroke and steps.max(initial=0) < _STEEPEST * stroke
-    return bool(is_timely and is_steady and _measure_noise(curve) < most_noise * stroke)
+    first, last = sorted((ed, es))
+    stroke = curve[ed] - curve[es]
+    is_long_enough = last - first >= MIN_SYSTOLE_FRAMES and not 0 < (last - first) * interval_s < _SYSTOLE_LIMITS_S[0]
+    # A slow heart rests for long when it is full, so the limb starts where the volume leaves that plateau.
+    limb = curve[first : last + 1] if ed < es else curve[first : last + 1][::-1]
+    limb = limb[np.flatnonzero(limb >= curve[ed] - _VOLUME_TOLERANCE * stroke).max(initial=0) :]
+    longest_s = _SYSTOLE_LIMITS_S[1] if ed < es else _MAX_BEAT_S - _SYSTOLE_LIMITS_S[1]
+    is_timely = is_long_enough and (len(limb) - 1) * interval_s <= longest_s
+    # Between distant frames, even a true beat has large second differences.
+    max_noise = _MAX_NOISE + (interval_s / _MIN_SYSTOLE_S) ** 2 / 2
+    steps = np.abs(np.diff(limb))
+    is_steady = steps.sum() < _MAX_TOTAL_VARIATION * stroke and steps.max(initial=0) < _MAX_STROKE_PER_FRAME * stroke
+    return bool(is_timely and is_steady and _measure_noise(curve) < max_noise * stroke)
 
 
 def _measure_noise(curve: Floats) -> float:
-    return float(np.median(np.abs(np.diff(curve, 2)))) if len(curve) >= _FEWEST_FOR_NOISE else 0.0
+    """Return the median absolute second difference of a curve; 0 if the curve is too short to estimate it."""
+    return float(np.median(np.abs(np.diff(curve, 2)))) if len(curve) >= _MIN_FRAMES_FOR_NOISE else 0.0
 
 
-def _can_be_left_out(failed: Bools, interval: float) -> bool:
-    """Whether the failed frames [T] are few, and no gap between sound ones is long enough to hide an end of a beat."""
-    if failed.mean() > _FAILED:
+def _can_skip_frames(failed: Bools, interval_s: float) -> bool:
+    """Return whether the failed frames [T] are few, and no run of them is long enough to hide an end of a beat."""
+    if failed.mean() > _MAX_SKIPPED_FRACTION:
         return False
     longest = int(np.diff(np.flatnonzero(~failed)).max(initial=1)) - 1
-    return _is_short_gap(longest, interval)
+    return _is_short_gap(longest, interval_s)
 
 
-def _is_short_gap(frames: int, interval: float) -> bool:
-    return frames <= 1 or 0 < frames * interval <= _GAP_S
+def _is_short_gap(num_frames: int, interval_s: float) -> bool:
+    return num_frames <= 1 or 0 < num_frames * interval_s <= _MAX_GAP_S
 
 
-def _bridged(volumes: Floats, failed: Bools) -> Floats:
+def _interpolate_failed(volumes: Floats, failed: Bools) -> Floats:
     """Return the volumes [T], interpolated in the failed frames."""
     return np.interp(np.arange(len(volumes)), np.flatnonzero(~failed), volumes[~failed])
 
 
-def _spikes(volumes: Floats, interval: float) -> Bools:
+def _find_spikes(volumes: Floats, interval_s: float) -> Bools:
     """Return the frames [T] in which a mask leaks or collapses: one or two, between steps far steeper than the rest."""
-    steps, found = np.diff(volumes), np.zeros(len(volumes), bool)
-    if len(volumes) < 1 / _FAILED:
-        return found
-    usual = np.quantile(np.sort(np.abs(steps))[:-2], 0.9)
-    steep = np.sign(steps) * (np.abs(steps) > max(1.5 * usual, max(0.1, 4 * interval) * np.quantile(volumes, 0.9)))
+    steps = np.diff(volumes)
+    is_spike = np.zeros(len(volumes), bool)
+    if len(volumes) < 1 / _MAX_SKIPPED_FRACTION:
+        return is_spike
+    typical_step = np.quantile(np.sort(np.abs(steps))[:-2], 0.9)
+    threshold = max(1.5 * typical_step, max(0.1, 4 * interval_s) * np.quantile(volumes, 0.9))
+    steep = np.sign(steps) * (np.abs(steps) > threshold)  # 1 for a steep rise, -1 for a steep fall, else 0
     for length in (1, 2):
         for start in np.flatnonzero(steep[:-length] * steep[length:] < 0):
-            found[start + 1 : start + 1 + length] = True
-    found[0], found[-1] = steep[0] and not steep[1] and not found[1], steep[-1] and not steep[-2] and not found[-2]
-    return found
+            is_spike[start + 1 : start + 1 + length] = True
+    # The first and the last frame have only one neighbour, so a single steep step suffices there.
+    is_spike[0] = steep[0] and not steep[1] and not is_spike[1]
+    is_spike[-1] = steep[-1] and not steep[-2] and not is_spike[-2]
+    return is_spike
 
 
-def _find_contractions(volumes: Floats, interval: float) -> list[_Ends]:
+def _find_contractions(volumes: Floats, interval_s: float) -> list[_BeatFrames]:
     """Return the start and the end of each fall of the volumes [T] that may be a beat.
 
-    A weaker fall than `_WEAKEST` could be a wobble of the masks. Such falls count if they recur between the strong
-    ones, as in bigeminy, and each has the course and the duration of a heartbeat.
+    A weaker fall than `_MIN_STROKE_FRACTION` could be noise in the masks. Such falls count if they recur between
+    the strong ones, as in bigeminy, and each has the course and the duration of a heartbeat.
     """
-    smooth = ndimage.uniform_filter1d(volumes, 2 * round(_DENSE_S / interval) + 1 if interval else 3)
-    least = np.clip(6 * _measure_noise(volumes), _WEAKEST * np.ptp(smooth), np.ptp(smooth) / 4)
-    strong = _find_falls(volumes, smooth, least)
-    if not interval:
+    smooth = ndimage.uniform_filter1d(volumes, 2 * round(_DENSE_INTERVAL_S / interval_s) + 1 if interval_s else 3)
+    min_prominence = np.clip(6 * _measure_noise(volumes), _MIN_STROKE_FRACTION * np.ptp(smooth), np.ptp(smooth) / 4)
+    strong = _find_falls(volumes, smooth, min_prominence)
+    if not interval_s:
         return strong
-    candidates = _find_falls(volumes, smooth, WOBBLE / 200 * volumes.max())  # smoothing may halve a short beat
-    falls = [(large, small) for large, small in candidates if ejected(volumes[large], volumes[small]) > WOBBLE]
+    candidates = _find_falls(
+        volumes, smooth, MASK_NOISE_PERCENT / 200 * volumes.max()
+    )  # smoothing may halve a short beat
+    falls = [(ed, es) for ed, es in candidates if ejected(volumes[ed], volumes[es]) > MASK_NOISE_PERCENT]
     is_recurring = len(falls) - len(strong) >= max(2, len(strong) - 1)
-    return falls if is_recurring and all(_is_heartbeat(volumes, *ends, interval) for ends in falls) else strong
+    return falls if is_recurring and all(_is_heartbeat(volumes, *ends, interval_s) for ends in falls) else strong
 
 
-def _find_falls(volumes: Floats, smooth: Floats, least: float) -> list[_Ends]:
+def _find_falls(volumes: Floats, smooth: Floats, min_prominence: float) -> list[_BeatFrames]:
     """Return each peak of the volumes [T] with the trough that follows it, of at least this prominence when smooth."""
-    is_full = volumes[:2].max() >= volumes.max() - _NOISE * np.ptp(volumes)  # a clip may begin at end diastole
-    peaks = find_peaks(np.insert(smooth, 0, smooth.min() if is_full else smooth[0]), least)
-    troughs = find_peaks(-smooth, least)
+    is_full = volumes[:2].max() >= volumes.max() - _VOLUME_TOLERANCE * np.ptp(
+        volumes
+    )  # a clip may begin at end diastole
+    peaks = find_peaks(np.insert(smooth, 0, smooth.min() if is_full else smooth[0]), min_prominence)
+    troughs = find_peaks(-smooth, min_prominence)
     return [
-        (_nearby(volumes, peak), _nearby(-volumes, trough))
+        (_refine_peak(volumes, peak), _refine_peak(-volumes, trough))
         for peak, following in itertools.pairwise([*peaks - 1, len(volumes)])
         for trough in troughs[(peak < troughs) & (troughs < following)][:1]
     ]
 
 
-def find_peaks(curve: Floats, least: float) -> Integers:
+def find_peaks(curve: Floats, min_prominence: float) -> Integers:
     """Return the peaks of at least this prominence, as ``scipy.signal`` does, whose import takes half a second."""
     starts = np.flatnonzero(np.diff(curve, prepend=np.nan))  # of each run of equal values
     middles = (starts + np.append(starts[1:], len(curve)) - 1) // 2
     levels = curve[starts]
     tops = 1 + np.flatnonzero(levels[1:-1] > np.maximum(levels[:-2], levels[2:]))
     prominences = np.array([min(_measure_descent(levels[top::-1]), _measure_descent(levels[top:])) for top in tops])
-    peaks: Integers = middles[tops[prominences >= least]]
+    peaks: Integers = middles[tops[prominences >= min_prominence]]
     return peaks
 
 
@@ -331,55 +378,63 @@ def _measure_descent(curve: Floats) -> float:
     return float(curve[0] - curve[:end].min())
 
 
-def _nearby(curve: Floats, frame: int) -> int:
+def _refine_peak(curve: Floats, frame: int) -> int:
     """Return which of a frame and its neighbours is highest."""
     start = max(0, int(frame) - 1)
     return start + int(curve[start : frame + 2].argmax())
 
 
 def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
-    """Say why the volumes [T] of all frames of a clip do not show end diastole and end systole; empty if they do."""
-    if len(volumes) < FEWEST_FRAMES or (seconds is not None and seconds < _SYSTOLE_S):
+    """Return why a clip's volume curve [T] does not show both end diastole and end systole; empty if it does."""
+    if len(volumes) < MIN_CINE_FRAMES or (seconds is not None and seconds < _MIN_SYSTOLE_S):
         return Reason.SHORT
-    steps, interval = np.diff(volumes), (seconds or 0) / (len(volumes) - 1)
-    if np.abs(steps).max() > max(_JUMP, _FASTEST * interval) * volumes.max():
+    steps = np.diff(volumes)
+    interval_s = (seconds or 0) / (len(volumes) - 1)
+    if np.abs(steps).max() > max(_MAX_STEP_FRACTION, _MAX_VOLUMES_PER_S * interval_s) * volumes.max():
         return Reason.JUMPS
     if volumes.min() == volumes.max():
         return Reason.STILL
-    if 0 < interval <= _DENSE_S and len(volumes) >= 15 and np.mean(steps**2) > _ROUGH * 2 * volumes.var():
+    if (
+        0 < interval_s <= _DENSE_INTERVAL_S
+        and len(volumes) >= 15
+        and np.mean(steps**2) > _MAX_ROUGHNESS * 2 * volumes.var()
+    ):
         return Reason.JUMPS
-    filled = (volumes - volumes.min()) / np.ptp(volumes)
-    margin = float(np.clip(WOBBLE / 100 * volumes.max() / np.ptp(volumes), _NOISE, 0.5))
-    errors = 0 if seconds is not None and seconds < _USUAL_SYSTOLE_S else _ERRORS
-    # Filling pauses before the atrium contracts. So a level proves an end of the beat only if a contraction adjoins it.
-    has_diastole = _turns(filled, margin) or _starts_level(filled, _LEVEL_FULL, errors)
-    has_systole = _turns(1 - filled, margin) or _starts_level(1 - filled[::-1], _LEVEL_EMPTY, errors)
+    normalised = (volumes - volumes.min()) / np.ptp(volumes)
+    margin = float(np.clip(MASK_NOISE_PERCENT / 100 * volumes.max() / np.ptp(volumes), _VOLUME_TOLERANCE, 0.5))
+    errors = 0 if seconds is not None and seconds < _USUAL_SYSTOLE_S else _NUM_STANDARD_ERRORS
+    # Filling also pauses before the atrium contracts. So a plateau marks an end only if a contraction adjoins it.
+    has_diastole = _has_inner_peak(normalised, margin) or _starts_on_plateau(normalised, _PLATEAU_SLOPE_ED, errors)
+    has_systole = _has_inner_peak(1 - normalised, margin) or _starts_on_plateau(
+        1 - normalised[::-1], _PLATEAU_SLOPE_ES, errors
+    )
     return "" if has_diastole and has_systole else Reason.PARTIAL
 
 
-def _turns(curve: Floats, margin: float) -> bool:
+def _has_inner_peak(curve: Floats, margin: float) -> bool:
     """Whether a curve [T] from 0 to 1 is near its top in some frame, and lower by a margin both before and after."""
-    before, after = np.minimum.accumulate(curve), np.minimum.accumulate(curve[::-1])[::-1]
-    return bool(((curve >= 1 - _NOISE) & (curve - np.maximum(before, after) > margin)).any())
+    min_before = np.minimum.accumulate(curve)
+    min_after = np.minimum.accumulate(curve[::-1])[::-1]
+    return bool(((curve >= 1 - _VOLUME_TOLERANCE) & (curve - np.maximum(min_before, min_after) > margin)).any())
 
 
-def _starts_level(curve: Floats, level: float, errors: float) -> bool:
-    """Whether a curve [T] from 0 to 1 may start at its top, with less than this share of its steepest slope.
+def _starts_on_plateau(curve: Floats, max_slope_fraction: float, errors: float) -> bool:
+    """Return whether a curve [T] from 0 to 1 may start at its top, with a slope below this fraction of its steepest.
 
-    What so many standard ``errors`` of the masks can explain is no sign of a partial beat.
+    Deviations within ``errors`` standard errors of a cubic fit are attributed to noise, not to a partial beat.
     """
-    limb = curve[: np.argmax(curve <= _NOISE) + 1]
-    if len(limb) < FEWEST_STEPS:
+    limb = curve[: np.argmax(curve <= _VOLUME_TOLERANCE) + 1]
+    if len(limb) < MIN_SYSTOLE_FRAMES:
         return False
-    if len(limb) < _FEWEST_FOR_FIT:
+    if len(limb) < _MIN_FRAMES_FOR_FIT:
         changes = -np.diff(limb)
-        return bool(curve[:2].max() >= 1 - _NOISE and changes[0] < level * changes.max())
+        return bool(curve[:2].max() >= 1 - _VOLUME_TOLERANCE and changes[0] < max_slope_fraction * changes.max())
     frames = np.arange(len(limb))
     cubic, covariance = np.polyfit(frames, limb, 3, cov=True)
     noise = np.std(limb - np.polyval(cubic, frames), ddof=len(cubic))
     slopes = -np.polyval(np.polyder(cubic), frames)
-    is_at_top = curve[:2].max() + errors * noise >= 1 - _NOISE
-    return bool(is_at_top and slopes[0] - errors * covariance[2, 2] ** 0.5 < level * slopes.max())
+    is_at_top = curve[:2].max() + errors * noise >= 1 - _VOLUME_TOLERANCE
+    return bool(is_at_top and slopes[0] - errors * covariance[2, 2] ** 0.5 < max_slope_fraction * slopes.max())
 
 
 def duration(case: Case) -> float | None:
@@ -391,7 +446,7 @@ def duration(case: Case) -> float | None:
 
 def named_frames(case: Case) -> tuple[int, ...]:
     """Return the indices of the frames that the metadata ``ed_frame`` and ``es_frame`` name; empty unless both do."""
-    kept = case.source_frames or range(case.frames)
+    source_frames = case.source_frames or range(case.frames)
     texts = (re.sub(r"\.0+$", "", case.metadata.get(key, "")) for key in ("ed_frame", "es_frame"))
-    found = tuple(kept.index(int(text)) for text in texts if text.isdecimal() and int(text) in kept)
-    return found if len(set(found)) == 2 else ()
+    indices = tuple(source_frames.index(int(text)) for text in texts if text.isdecimal() and int(text) in source_frames)
+    return indices if len(set(indices)) == 2 else ()

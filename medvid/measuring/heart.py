@@ -1,4 +1,7 @@
-"""The left heart in predicted masks: each beat, their mean, the strain and the atrium, in one view or in two."""
+"""Left-heart measurements from predicted masks: ejection fraction, volumes, heart rate, strain and atrial volume.
+
+Values are averaged over all beats of a video. A study with a two- and a four-chamber view also gets biplane values.
+"""
 
 import functools
 from collections.abc import Collection, Sequence
@@ -19,20 +22,29 @@ _NOT_SPECKLE_TRACKING = "The strain is the shortening of the cavity's outline. I
 _STRAIN = Value(
     "longitudinal_strain", unit="%", title="Longitudinal strain", decimals=0, caveats=[_NOT_SPECKLE_TRACKING]
 )
-_RATE = Value("heart_rate", unit="bpm", title="Heart rate", decimals=0)
-_ATRIUM = Value("la_volume", unit="ml", title="Volume of the left atrium", decimals=0)
-_TOO_SLOW = "The heart beats less than 30 times a minute. If the clip is in slow motion, state its true frame rate."
-_UNEVEN = "One interval between beats is far longer than another: the rhythm is irregular, or a weak beat was not seen."
-_SLOW = "If the ECG shows twice this heart rate, every second beat is too weak to be seen, and is missing in the mean."
-_WEAK = "Some beats are far weaker than others. A wobbling outline can look the same: compare the rate with the ECG."
+"""This and the next two are templates: a `Value` without its number, which is filled in with ``replace``."""
+_HEART_RATE = Value("heart_rate", unit="bpm", title="Heart rate", decimals=0)
+_ATRIAL_VOLUME = Value("la_volume", unit="ml", title="Volume of the left atrium", decimals=0)
+_SLOW_MOTION_WARNING = (
+    "The heart beats less than 30 times a minute. If the clip is in slow motion, state its true frame rate."
+)
+_IRREGULAR_WARNING = (
+    "One interval between beats is far longer than another: the rhythm is irregular, or a weak beat was not seen."
+)
+_LOW_RATE_WARNING = (
+    "If the ECG shows twice this heart rate, every second beat is too weak to be seen, and is missing in the mean."
+)
+_WEAK_BEATS_WARNING = (
+    "Some beats are far weaker than others. A wobbling outline can look the same: compare the rate with the ECG."
+)
 
 SUMMARY = "Left ventricle: ejection fraction"
-"""How the finding begins that puts the values into a sentence."""
+"""The beginning of the sentence that summarises the values."""
 
 BIPLANE_VIEWS = ("a2c", "a4c")
 
-_LONG_AXES = 0.1
-"""The long axes of two views should differ by at most this share of the longer one, as the guideline asks."""
+_MAX_LONG_AXIS_DIFFERENCE = 0.1
+"""The long axes of two views should differ by at most this fraction of the longer one, according to the guideline."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +52,7 @@ class Heartbeat(Event):
     """A contraction, from the frame of end diastole to that of end systole. What is unknown is None.
 
     Attributes:
-        discs: those of both frames, [2,DISCS+1]; see `medvid.measuring.ventricle.discs`.
+        discs: the disc diameters and long axis in both frames, [2,DISCS+1]; see `medvid.measuring.ventricle.discs`.
         in_mm: whether they are in mm.
         view: such as ``a4c``; empty if unknown.
         end_s: the time of end systole.
@@ -60,7 +72,7 @@ class Heartbeat(Event):
     @property
     def row(self) -> dict[str, Any]:
         """Its row of the table."""
-        edv, esv = (summed_discs(each, each) for each in self.discs)
+        edv, esv = (summed_discs(discs, discs) for discs in self.discs)
         row = {
             "end_diastole_frame": self.start_frame,
             "end_systole_frame": self.end_frame,
@@ -82,58 +94,64 @@ class Heartbeat(Event):
         """Return the biplane values of a study, given the beats of each video; nothing unless it has both views."""
         usable = [beats for beats in videos if beats[0].in_mm]
         discs = [summarise_beats(beats) for beats in usable]
-        pair = pair_views([beats[0].view for beats in usable], [each[0, DISCS] for each in discs])
-        return join_views(*(discs[place] for place in pair)) if pair else Measurements()
+        pair = pair_views([beats[0].view for beats in usable], [view_discs[0, DISCS] for view_discs in discs])
+        return join_views(*(discs[index] for index in pair)) if pair else Measurements()
 
 
 def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Measurements:
-    """Measure the left heart, if exactly one class is its ventricle."""
+    """Measure the left heart in a video's masks. The result is empty unless exactly one class is the left ventricle."""
     cavity = find_class(masks.output, "lv")
     if cavity is None:
         return Measurements()
     case = masks.case
     masks = replace(masks, read=functools.lru_cache(2)(masks.read))
     measured = gate.measure_cavity(case, masks.read, cavity, masks.doubt, masks.quality, masks.output, map_frames)
-    ef, edv, esv = _list_function(measured.function)
+    ef, edv, esv = _make_function_values(measured.function)
     if ef.withheld:
-        others = [replace(blank, title="", withheld=ef.withheld) for blank in (_RATE, _STRAIN, _ATRIUM)]
+        others = [
+            replace(template, title="", withheld=ef.withheld) for template in (_HEART_RATE, _STRAIN, _ATRIAL_VOLUME)
+        ]
         return Measurements([ef, edv, esv, *others], findings=[f"No ejection fraction: {ef.withheld}."])
     beats = _list_beats(masks, cavity, measured)
     frames = [int(frame) for frame in measured.beat.frames]
     caveats = measured.list_caveats(case)
     values = [
-        replace(value, frames=shown, caution=measured.function.caution, caveats=caveats)
-        for value, shown in ((ef, frames), (edv, frames[:1]), (esv, frames[1:]))
+        replace(value, frames=value_frames, caution=measured.function.caution, caveats=caveats)
+        for value, value_frames in ((ef, frames), (edv, frames[:1]), (esv, frames[1:]))
     ]
     values += [Value("end_diastole_frame", frames[0]), Value("end_systole_frame", frames[1])]
-    if len(fractions := measured.beat.fractions) > 1:
+    fractions = measured.beat.fractions
+    if len(fractions) > 1:
         deviation = round(float(np.std(fractions, ddof=1)), 1)
         values[0] = replace(values[0], remark=f"(SD {deviation:.0f}, {len(fractions)} beats)")
         values += [Value("beats", len(beats)), Value("ejection_fraction_spread", round(float(np.ptp(fractions)), 1))]
         values += [Value("ejection_fraction_sd", deviation, "%")]
     strain = round(float(np.mean([beat.strain for beat in beats])), 1)
-    values += [_measure_rate(beats, measured.beat), replace(_STRAIN, value=strain)]
+    values += [_measure_heart_rate(beats, measured.beat), replace(_STRAIN, value=strain)]
     values += _measure_atrium(masks, measured)
     volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
     return Measurements(values, beats, [f"{SUMMARY} {ef.describe()}{volumes}.", *caveats])
 
 
-def _list_function(function: gate.Function) -> list[Value]:
-    blanks = (
+def _make_function_values(function: gate.Function) -> list[Value]:
+    """Return the ejection fraction and both volumes as values for reports."""
+    templates = (
         Value("ejection_fraction", unit="%", title="Ejection fraction", decimals=0),
         Value("edv", unit="ml", title="End-diastolic volume", decimals=0),
         Value("esv", unit="ml", title="End-systolic volume", decimals=0),
     )
-    pairs = zip(blanks, function, strict=True)
-    return [replace(blank, value=round(reading.value, 1), withheld=reading.reason) for blank, reading in pairs]
+    pairs = zip(templates, function, strict=True)
+    return [replace(template, value=round(reading.value, 1), withheld=reading.reason) for template, reading in pairs]
 
 
-def _list_beats(masks: PredictedMasks, cavity: int, measured: gate.Ventricle) -> list[Heartbeat]:
+def _list_beats(masks: PredictedMasks, cavity: int, measured: gate.VentricleMeasurement) -> list[Heartbeat]:
+    """Return an event for each measured beat, with its strain."""
     beats = []
     times_s = masks.case.times_of(np.arange(masks.case.frames))
-    for frames, discs in measured.beat.each:
+    for frames, discs in measured.beat.per_beat:
         relaxed, contracted = (
-            measure_wall(masks.read(n) == cavity, measured.pixel, measured.survey(n)) for n in frames
+            measure_wall(masks.read(frame) == cavity, measured.pixel, measured.get_surroundings(frame))
+            for frame in frames
         )
         end_s = round(float(times_s[frames[1]] - times_s[0]), 3)
         beat = Heartbeat(
@@ -150,45 +168,46 @@ def _list_beats(masks: PredictedMasks, cavity: int, measured: gate.Ventricle) ->
     return beats
 
 
-def _measure_rate(beats: Sequence[Heartbeat], found: Beat) -> Value:
-    """Return the heart rate. Only the intervals count in which no beat is left out, or may be hidden."""
+def _measure_heart_rate(beats: Sequence[Heartbeat], detection: Beat) -> Value:
+    """Return the heart rate, from the intervals between consecutive beats that span no excluded or hidden beat."""
     if len(beats) < 2:
-        return replace(_RATE, title="", withheld="it needs two beats")
+        return replace(_HEART_RATE, title="", withheld="it needs two beats")
     intervals_s = np.diff([beat.end_s for beat in beats if beat.end_s is not None])
     if not len(intervals_s):
-        return replace(_RATE, withheld="the frame rate of the recording is unknown")
-    interruptions_before = np.searchsorted(found.interruptions, [beat.end_frame for beat in beats])
+        return replace(_HEART_RATE, withheld="the frame rate of the recording is unknown")
+    interruptions_before = np.searchsorted(detection.interruptions, [beat.end_frame for beat in beats])
     intervals_s = intervals_s[np.diff(interruptions_before) == 0]
     if not len(intervals_s):
-        return replace(_RATE, withheld="it needs two beats in a row")
+        return replace(_HEART_RATE, withheld="it needs two beats in a row")
     rate = 60 / float(intervals_s.mean())
-    cautions = {
-        _TOO_SLOW: rate < 30,
-        _UNEVEN: intervals_s.max() > 1.7 * intervals_s.min(),
-        _WEAK: min(found.fractions) < max(found.fractions) / 4,
-        _SLOW: rate < 50,
+    warnings = {
+        _SLOW_MOTION_WARNING: rate < 30,
+        _IRREGULAR_WARNING: intervals_s.max() > 1.7 * intervals_s.min(),
+        _WEAK_BEATS_WARNING: min(detection.fractions) < max(detection.fractions) / 4,
+        _LOW_RATE_WARNING: rate < 50,
     }
-    caution = next((sentence for sentence, applies in cautions.items() if applies), "")
-    return replace(_RATE, value=round(rate, 1), caution=caution)
+    caution = next((sentence for sentence, applies in warnings.items() if applies), "")
+    return replace(_HEART_RATE, value=round(rate, 1), caution=caution)
 
 
-def _measure_atrium(masks: PredictedMasks, measured: gate.Ventricle) -> list[Value]:
+def _measure_atrium(masks: PredictedMasks, measured: gate.VentricleMeasurement) -> list[Value]:
     """Return the atrium's mean volume at the ventricle's end systole, when it is largest; nothing without its class."""
     atrium = find_class(masks.output, "la")
     if atrium is None:
         return []
-    frames = [int(ends[1]) for ends, _ in measured.beat.each]
-    blank = replace(_ATRIUM, frames=frames)
-    doubts = masks.quality.classes[atrium - 1].doubts if masks.quality and masks.quality.classes else ()
-    found = [
-        measure_atrium(masks.read(frame), masks.output, measured.pixel, measured.survey(frame)) for frame in frames
+    frames = [int(ends[1]) for ends, _ in measured.beat.per_beat]
+    template = replace(_ATRIAL_VOLUME, frames=frames)
+    unreliable_reasons = masks.quality.classes[atrium - 1].doubts if masks.quality and masks.quality.classes else ()
+    measurements = [
+        measure_atrium(masks.read(frame), masks.output, measured.pixel, measured.get_surroundings(frame))
+        for frame in frames
     ]
-    reading = gate.judged("la_volume", float(np.mean([volume for volume, _ in found])))
-    reasons = [measured.function.edv.reason, *(doubts[frame] for frame in frames if doubts)]
-    reasons += [*(fault for _, fault in found), reading.reason]
+    reading = gate.judged("la_volume", float(np.mean([volume for volume, _ in measurements])))
+    reasons = [measured.function.edv.reason, *(unreliable_reasons[frame] for frame in frames if unreliable_reasons)]
+    reasons += [*(fault for _, fault in measurements), reading.reason]
     if reason := next(filter(None, reasons), ""):
-        return [replace(blank, withheld=reason)]
-    return [replace(blank, value=round(reading.value, 1))]
+        return [replace(template, withheld=reason)]
+    return [replace(template, value=round(reading.value, 1))]
 
 
 def summarise_beats(events: Sequence[Event]) -> Floats:
@@ -197,20 +216,22 @@ def summarise_beats(events: Sequence[Event]) -> Floats:
 
 
 def pair_views(views: Sequence[str], lengths: Sequence[float]) -> list[int]:
-    """Return the places of a study's two- and four-chamber view; nothing if it lacks one.
+    """Return the indices of a study's two- and four-chamber videos; empty if it lacks one of these views.
 
     Of several videos of a view, the one with the longest axis is the least foreshortened.
     """
-    longest = {views[place]: int(place) for place in np.argsort(lengths, kind="stable")}
+    longest = {views[index]: int(index) for index in np.argsort(lengths, kind="stable")}
     return [longest[view] for view in BIPLANE_VIEWS] if longest.keys() >= {*BIPLANE_VIEWS} else []
 
 
-def join_views(one: Floats, other: Floats) -> Measurements:
-    """Return the values from the discs [2,DISCS+1], in mm, of a two- and a four-chamber view."""
-    short, long = sorted((one[0, DISCS], other[0, DISCS]))
-    function = gate.of_discs(one, other, in_mm=True)
+def join_views(first_view: Floats, second_view: Floats) -> Measurements:
+    """Return the biplane values from the discs [2,DISCS+1], in mm, of a two- and a four-chamber view."""
+    short, long = sorted((first_view[0, DISCS], second_view[0, DISCS]))
+    function = gate.validate_discs(first_view, second_view, in_mm=True)
     caution = function.caution
-    if short < (1 - _LONG_AXES) * long:
-        axes = f"The long axes of the two views disagree ({short:.0f} and {long:.0f} mm): one may be foreshortened."
-        caution = f"{axes} {caution}".strip()
-    return Measurements([replace(value, caution=caution) for value in _list_function(function)])
+    if short < (1 - _MAX_LONG_AXIS_DIFFERENCE) * long:
+        axes_warning = (
+            f"The long axes of the two views disagree ({short:.0f} and {long:.0f} mm): one may be foreshortened."
+        )
+        caution = f"{axes_warning} {caution}".strip()
+    return Measurements([replace(value, caution=caution) for value in _make_function_values(function)])

@@ -1,16 +1,16 @@
-"""How good the masks of a video probably are, as estimated without any annotation."""
+"""The estimated quality of a video's predicted masks, obtained without any annotation."""
 
 from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True)
 class Estimate:
-    """How good the masks of one class probably are in each frame of a video.
+    """The estimated quality of one class's masks, frame by frame.
 
     Attributes:
         dice: the estimated Dice; NaN where the class is absent, and probably rightly so.
-        doubts: why a mask should not be trusted, as in `Quality`; empty if it can be.
-        cuts: the frames with which a further stretch of the video begins. Sizes cannot be compared across them.
+        doubts: for each frame, why its mask is unreliable, worded as in `Quality`; empty if it is reliable.
+        cuts: the first frames of new segments of the video (scene cuts). Sizes cannot be compared across them.
     """
 
     dice: tuple[float, ...]
@@ -20,11 +20,11 @@ class Estimate:
 
 @dataclass(frozen=True)
 class Quality:
-    """How good the masks of a video probably are, judged without any annotation.
+    """The estimated quality of all masks of a video.
 
     Attributes:
         dice: the estimated Dice, from 0 to 1, as a mean over frames and classes.
-        doubt: why some or all masks should not be trusted, in words that continue "because …"; empty if they can be.
+        doubt: why some or all masks are unreliable, as a clause that continues "because …"; empty if none is.
         classes: the estimate for each class but the background; empty if there is only that for the whole video.
     """
 
@@ -34,9 +34,11 @@ class Quality:
 
     @property
     def caution(self) -> str:
-        """The doubt as a sentence; empty if there is none."""
-        which = "The" if all(doubt for each in self.classes for doubt in each.doubts) else "Some"
-        return self.doubt and f"{which} masks cannot be trusted, because {self.doubt}."
+        """The warning about unreliable masks, as a sentence; empty if there is none."""
+        if not self.doubt:
+            return ""
+        are_all_unreliable = all(reason for estimate in self.classes for reason in estimate.doubts)
+        return f"{'The' if are_all_unreliable else 'Some'} masks cannot be trusted, because {self.doubt}."
 
     @property
     def columns(self) -> dict[str, float | str]:

@@ -1,4 +1,8 @@
-"""The one rule by which the names of outputs, classes, numbers and points of two sides are matched."""
+"""Match names across sources, such as a model's classes and a data set's, despite differences in spelling.
+
+A name is reduced to a key, and names match if their keys are equal. From strict to lenient: `id_key` ignores case and
+number formatting, `name_key` also separators, `term_key` also resolves aliases, and `number_key` also ignores a unit.
+"""
 
 import contextlib
 import re
@@ -11,18 +15,18 @@ from medvid.measuring.vocabulary import folded, term
 
 INVISIBLE = "\u00ad\u200b\u200c\u200d\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2060\ufeff"
 
-_PLAIN = str.maketrans(
+_ASCII_EQUIVALENTS = str.maketrans(
     dict.fromkeys("\u2212\u2010\u2011\u2012\u2013", "-")
     | {"\u2019": "'", "\u066b": ".", "\u066a": "%"}
     | dict.fromkeys(INVISIBLE, "")
 )
-_NO_VALUE = re.compile(r"[-—?._/*]+|n[./]? ?[ad]\.?|#n/a|nan|null|k\. ?a\.?|\\n|\(blank\)")
+_MISSING_VALUE = re.compile(r"[-—?._/*]+|n[./]? ?[ad]\.?|#n/a|nan|null|k\. ?a\.?|\\n|\(blank\)")
 
 
 def term_key(name: str) -> str:
     """Return what all spellings and aliases of a name have in common."""
-    known = term(name_key(name))
-    return folded(known.name) if known else name_key(name)
+    entry = term(name_key(name))
+    return folded(entry.name) if entry else name_key(name)
 
 
 def number_key(name: str) -> str:
@@ -30,20 +34,30 @@ def number_key(name: str) -> str:
     return term_key(split_unit(name)[0])
 
 
-def build_key(sides: Iterable[Collection[str]], key: Callable[[str], str] = term_key) -> Callable[[str], object]:
-    """Return a function that has equal values for names that match.
+def build_key(name_groups: Iterable[Collection[str]], key: Callable[[str], str] = term_key) -> Callable[[str], object]:
+    """Return a key function under which matching names are equal, and the names within each group stay distinct.
 
-    A side with two names of one term means two things by them. Only their spelling counts then, and if that does not
-    tell them apart either, only their exact text.
+    If a group has two names for one term, it means two different things by them. Such names are compared by `name_key`
+    instead and, if that does not distinguish them either, by their exact text.
     """
-    keys = key, name_key
-    counts = [Counter((each, each(name)) for name in names for each in keys) for names in sides]
-    ambiguous = {value for count in counts for value, times in count.items() if times > 1}
-    return lambda name: next(((each, each(name)) for each in keys if (each, each(name)) not in ambiguous), name)
+    key_functions = key, name_key
+    ambiguous = set()
+    for names in name_groups:
+        counts = Counter((function, function(name)) for name in names for function in key_functions)
+        ambiguous |= {tagged_key for tagged_key, count in counts.items() if count > 1}
+
+    def get_unambiguous_key(name: str) -> object:
+        for function in key_functions:
+            tagged_key = function, function(name)
+            if tagged_key not in ambiguous:
+                return tagged_key
+        return name
+
+    return get_unambiguous_key
 
 
 def match_names(names: Collection[str], known: Collection[str], numbers: bool = False) -> dict[str, str]:
-    """Map names to the ``known`` names that mean the same, one to one. Names without a match are left out."""
+    """Map names to the ``known`` names that mean the same, one to one. Names without a match are omitted."""
     key = build_key([names, known], number_key if numbers else term_key)
     by_key = {key(name): name for name in known}
     return {name: by_key[key(name)] for name in names if key(name) in by_key}
@@ -56,18 +70,20 @@ def respell(name: str, known: Collection[str], numbers: bool = False) -> str:
 
 def plain(text: str) -> str:
     """Return a text with ordinary digits, spaces and minus signs."""
-    return text if text.isascii() else unicodedata.normalize("NFKC", text).translate(_PLAIN)
+    return text if text.isascii() else unicodedata.normalize("NFKC", text).translate(_ASCII_EQUIVALENTS)
 
 
 def is_gap(text: str) -> bool:
-    """Whether a cell holds a sign that people type for no value: ``?``, ``-``, ``n.a.``."""
-    return bool(_NO_VALUE.fullmatch(plain(text).lower()))
+    """Return whether a table cell holds a marker for a missing value, such as ``?``, ``-`` or ``n.a.``."""
+    return bool(_MISSING_VALUE.fullmatch(plain(text).lower()))
 
 
 def name_key(text: str) -> str:
     """Return what the spellings of a name share: ``B-lines`` and ``b lines``, ``1`` and ``1.0`` and ``01``."""
     key = id_key(text)
-    return folded(key.replace(",", ".") if re.fullmatch(r"-?\d+,\d+", key) else key).rstrip(".") or text
+    if re.fullmatch(r"-?\d+,\d+", key):  # a decimal comma
+        key = key.replace(",", ".")
+    return folded(key).rstrip(".") or text
 
 
 def id_key(text: str) -> str:

@@ -10,19 +10,19 @@ from medvid.measuring.vocabulary import folded, term
 LENGTH = {"mm": 0.1, "cm": 1.0, "m": 100.0}
 VOLUME = {"ml": 1.0, "l": 1000.0}
 SHARE = {"%": 1.0, "fraction": 100.0}
-"""Units that convert into one another, with their sizes. The usual one has size 1."""
+"""Units that convert into one another, each with its conversion factor to the usual unit."""
 
-_SPELT = {"percent": "%", "pct": "%", "cc": "ml", "cm3": "ml", "cm²": "cm2", "mm²": "mm2", "mm[hg]": "mmhg"}
-_SUFFIX = re.compile(r"(.+?)[\s_(\[]+(mm2?|cm2?|ml|ms|mmhg|kg|%|percent|pct)[)\]]?", re.IGNORECASE)
+_UNIT_SPELLINGS = {"percent": "%", "pct": "%", "cc": "ml", "cm3": "ml", "cm²": "cm2", "mm²": "mm2", "mm[hg]": "mmhg"}
+_UNIT_SUFFIX = re.compile(r"(.+?)[\s_(\[]+(mm2?|cm2?|ml|ms|mmhg|kg|%|percent|pct)[)\]]?", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
 class Quantity:
-    """Something that is measured in patients of any age.
+    """A clinical quantity with its units and ranges, which cover patients of any age.
 
     Attributes:
         name: as in `medvid.measuring.vocabulary`.
-        sizes: the units that it is given in, with their sizes in `unit`.
+        sizes: the units that it is given in, each with its conversion factor to `unit`.
         possible: no value lies outside these limits, or on them. Such a value is an error, or a code for "unknown".
         plausible: the lowest and highest value to expect, of children and of the very ill too.
     """
@@ -47,8 +47,8 @@ class Quantity:
 
 
 QUANTITIES = {
-    each.name: each
-    for each in (
+    definition.name: definition
+    for definition in (
         Quantity("ejection_fraction", SHARE, (0, 100), (5, 95)),
         Quantity("edv", VOLUME, (0, 1500), (2, 1000)),
         Quantity("esv", VOLUME, (0, 1400), (1, 900)),
@@ -59,18 +59,18 @@ QUANTITIES = {
         Quantity("lvpwd", LENGTH, (0, 7), (0.2, 3)),
     )
 }
-_BY_NAME = {folded(name): each for name, each in QUANTITIES.items()}
+_BY_NAME = {folded(name): definition for name, definition in QUANTITIES.items()}
 
 
 def spelt(unit: str) -> str:
     """Return the usual spelling of a unit."""
-    return _SPELT.get(unit.strip().lower(), unit.strip().lower())
+    return _UNIT_SPELLINGS.get(unit.strip().lower(), unit.strip().lower())
 
 
 def split_unit(name: str) -> tuple[str, str]:
     """Return ``lvidd`` and ``mm`` for ``lvidd_mm`` or ``lvidd (mm)``; the unit is empty if the name holds none."""
-    found = _SUFFIX.fullmatch(name)
-    return (found[1], spelt(found[2])) if found else (name, "")
+    match = _UNIT_SUFFIX.fullmatch(name)
+    return (match[1], spelt(match[2])) if match else (name, "")
 
 
 @functools.cache
@@ -79,7 +79,7 @@ def quantity(name: str) -> Quantity | None:
 
     A name with a unit of another kind, such as ``ef_ms``, means something else.
     """
-    bare, unit = split_unit(name.strip())
-    known = term(bare, "number")
-    found = _BY_NAME.get(folded(known.name if known else bare))
-    return found if found and (not unit or unit in found.sizes) else None
+    base_name, unit = split_unit(name.strip())
+    entry = term(base_name, "number")
+    definition = _BY_NAME.get(folded(entry.name if entry else base_name))
+    return definition if definition and (not unit or unit in definition.sizes) else None

@@ -1,4 +1,4 @@
-"""Why a clinical measurement is not given, in the words that tables, reports and the page show."""
+"""The reasons for withholding a clinical measurement, and the names of the table columns that report them."""
 
 from enum import StrEnum
 

@@ -1,4 +1,6 @@
-"""Find the picture on a scanner's screen, and the direction in which an ultrasound sector opens.
+"""Find the imaging area on a scanner's screen, and the direction in which an ultrasound sector opens.
+
+A sector's two straight sides are called its flanks.
 
 `medvid.media.fan` finds only a rectangle, and cannot change, because stored models are cropped with it.
 """
@@ -11,22 +13,29 @@ import numpy as np
 
 from medvid_core.arrays import Array, Bools, Floats
 
-_DARKEST_PICTURE = 64
-"""A border that is brighter than this belongs to the picture: screens are dark around it."""
+_MAX_SCREEN_LEVEL = 64
+"""A border that is brighter than this belongs to the image: the screen around an imaging area is dark."""
 
-_FAINT, _LETTERING = 3, 40
-"""By how many grey values the faintest echo, and lettering, exceed the empty screen."""
+_MIN_ECHO_CONTRAST = 3
+_MIN_TEXT_CONTRAST = 40
+"""By how many grey values the faintest echo, and text, exceed the empty screen."""
 
-_THIN, _GAP = 0.045, 0.02
-"""As shares of the frame's longer side: letters, scales and traces are thinner, and gaps in speckle are narrower."""
+_OPENING_SIZE = 0.045
+"""Kernel of the morphological opening, as a fraction of the longer side. Letters, scales and traces are thinner."""
 
-_LEAST_AREA, _LEAST_PIECE = 0.02, 0.04
-"""The smallest share of the frame that a picture covers, and of the picture that a shadow cuts off from the rest."""
+_CLOSING_SIZE = 0.02
+"""Kernel of the morphological closing, likewise. Gaps in speckle are narrower."""
 
-_LEAST_SIDE = 20
-"""A picture with fewer pixels on a side is too coarse to show flanks."""
+_MIN_AREA_FRACTION = 0.02
+"""Minimum size of an imaging area, as a fraction of the frame."""
 
-_OPENING_DEG = (25, 115)
+_MIN_FRAGMENT_FRACTION = 0.04
+"""Minimum size of a fragment that an acoustic shadow cuts off, as a fraction of the largest component."""
+
+_MIN_SIDE = 20
+"""An imaging area with fewer pixels on a side is too coarse to show flanks."""
+
+_SECTOR_ANGLE_RANGE_DEG = (25, 115)
 """The narrowest and the widest angle between the flanks of a sector."""
 
 
@@ -37,7 +46,7 @@ class Picture:
     Attributes:
         outline: the corners (x, y) of its convex hull, [N,2], in pixels.
         inside: its pixels, [H,W].
-        lettering: the share of the frame that is bright although it lies outside.
+        lettering: the fraction of the frame that is bright although it lies outside, as text is.
         direction_deg: for a sector, the angle from straight down to its axis, towards the right; else None.
         has_sharp_flanks: whether echoes reach both flanks all along, so that this angle is exact.
     """
@@ -50,60 +59,69 @@ class Picture:
 
 
 def find_picture(frames: Array) -> Picture:
-    """Return the picture in small grey frames, uint8 [T,H,W]. If it has no dark surroundings, it is the whole frame."""
-    picture = _find_on_screen(frames)
-    is_rectangle = picture.inside.sum() > 0.97 * np.prod(np.ptp(picture.outline, axis=0) + 1)
+    """Return the imaging area in small grey frames, uint8 [T,H,W]. Without dark surroundings, it is the whole frame."""
+    area = _find_on_screen(frames)
+    is_rectangle = area.inside.sum() > 0.97 * np.prod(np.ptp(area.outline, axis=0) + 1)
     if not is_rectangle:
-        return picture
+        return area
     # A slide or a video editor may have put margins around the screen.
     brightest = frames.max(0)
-    left, top, width, height = cv2.boundingRect((abs(brightest - float(brightest[0, 0])) > 2 * _FAINT).view(np.uint8))
-    rows, columns = slice(top + 2, top + height - 2), slice(left + 2, left + width - 2)
-    if min(width, height) < _LEAST_SIDE:
-        return picture
-    inner, inside = _find_on_screen(frames[:, rows, columns]), np.zeros_like(picture.inside)
+    left, top, width, height = cv2.boundingRect(
+        (abs(brightest - float(brightest[0, 0])) > 2 * _MIN_ECHO_CONTRAST).view(np.uint8)
+    )
+    rows = slice(top + 2, top + height - 2)
+    columns = slice(left + 2, left + width - 2)
+    if min(width, height) < _MIN_SIDE:
+        return area
+    inner = _find_on_screen(frames[:, rows, columns])
     if inner.direction_deg is None:
-        return picture
+        return area
+    inside = np.zeros_like(area.inside)
     inside[rows, columns] = inner.inside
     return replace(inner, inside=inside, outline=np.add(inner.outline, (columns.start, rows.start)))
 
 
 def _find_on_screen(frames: Array) -> Picture:
+    """Return the imaging area in frames whose border is the scanner's empty screen."""
     brightest = frames.max(0)
     border = np.concatenate([frames[:, 0], frames[:, -1], frames[:, :, 0], frames[:, :, -1]], axis=1)
-    counts = np.bincount(border.max(0), minlength=256)[:_DARKEST_PICTURE]
-    screen = int(np.argmax(counts >= counts.max() / 3))  # the darkest common value: a title bar may be commoner
-    faint = _FAINT + 3 * int(np.quantile(np.ptp(border, axis=0), 0.2))  # a recording of a screen has noise all over
-    is_framed = counts[: screen + _FAINT + 1].sum() >= 0.1 * border.shape[1]
-    echoes = _find_echoes(frames, screen, faint) if is_framed else np.zeros_like(brightest)
-    if echoes.mean() < _LEAST_AREA:
+    counts = np.bincount(border.max(0), minlength=256)[:_MAX_SCREEN_LEVEL]
+    # The screen's level is the darkest common value of the border. A title bar may be even more common.
+    screen_level = int(np.argmax(counts >= counts.max() / 3))
+    # A recording of a screen has noise all over, which the border's range over time reveals.
+    noise_level = _MIN_ECHO_CONTRAST + 3 * int(np.quantile(np.ptp(border, axis=0), 0.2))
+    is_framed = counts[: screen_level + _MIN_ECHO_CONTRAST + 1].sum() >= 0.1 * border.shape[1]
+    echoes = _find_echoes(frames, screen_level, noise_level) if is_framed else np.zeros_like(brightest)
+    if echoes.mean() < _MIN_AREA_FRACTION:
         echoes = np.ones_like(brightest)
     hull = _find_hull(echoes)
     inside = cv2.fillConvexPoly(np.zeros_like(echoes), hull, (1,))
-    outside = cv2.dilate(inside, _make_disc(_THIN, inside)) == 0
-    lettering = float(np.mean(outside & (brightest > screen + _LETTERING)))
+    outside = cv2.dilate(inside, _make_disc(_OPENING_SIZE, inside)) == 0
+    lettering = float(np.mean(outside & (brightest > screen_level + _MIN_TEXT_CONTRAST)))
     return Picture(hull[:, 0].astype(float), inside > 0, lettering, *_find_axis(hull, echoes))
 
 
-def _find_echoes(frames: Array, screen: int, faint: int) -> Array:
-    """Return the solid parts that are brighter than the screen, without panels and bars that never change; 0 or 1."""
-    # A trace only passes by.
-    lit: Array = ((frames > screen + faint).sum(0, np.uint8) > len(frames) // 4).astype(np.uint8)
-    changing: Array = (np.ptp(frames, axis=0) > faint).astype(np.uint8) & lit
-    changing = cv2.morphologyEx(changing, cv2.MORPH_CLOSE, _make_disc(_GAP, lit))
-    changing = cv2.morphologyEx(changing, cv2.MORPH_OPEN, _make_disc(_THIN, lit))
-    solid = cv2.morphologyEx(lit | changing, cv2.MORPH_OPEN, _make_disc(_THIN, lit))
-    parts: Array = cv2.connectedComponents(solid)[1]
-    moves = changing.mean() >= _LEAST_AREA
-    areas = np.bincount(parts[(changing if moves else solid) > 0], minlength=int(parts.max()) + 1)
+def _find_echoes(frames: Array, screen_level: int, noise_level: int) -> Array:
+    """Return a 0/1 mask of the solid regions that are brighter than the screen, without static panels and bars."""
+    # Require brightness in over a quarter of the frames, since a moving ECG trace lights a pixel only briefly.
+    lit: Array = ((frames > screen_level + noise_level).sum(0, np.uint8) > len(frames) // 4).astype(np.uint8)
+    changing: Array = (np.ptp(frames, axis=0) > noise_level).astype(np.uint8) & lit
+    changing = cv2.morphologyEx(changing, cv2.MORPH_CLOSE, _make_disc(_CLOSING_SIZE, lit))
+    changing = cv2.morphologyEx(changing, cv2.MORPH_OPEN, _make_disc(_OPENING_SIZE, lit))
+    solid = cv2.morphologyEx(lit | changing, cv2.MORPH_OPEN, _make_disc(_OPENING_SIZE, lit))
+    components: Array = cv2.connectedComponents(solid)[1]
+    has_motion = changing.mean() >= _MIN_AREA_FRACTION
+    areas = np.bincount(components[(changing if has_motion else solid) > 0], minlength=int(components.max()) + 1)
     areas[0] = 0
-    kept: Array = (areas >= max(1, (_LEAST_PIECE if moves else 0.3) * areas.max()))[parts].astype(np.uint8)
-    if moves and not _is_upright_sector(kept):  # a still panel may touch the picture
-        alive = kept & cv2.dilate(changing, _make_disc(_THIN, lit))
-        share = changing[kept > 0].mean()
-        kept = alive if share > 0.6 or (share > 0.3 and _is_upright_sector(alive)) else kept
+    min_area = max(1, (_MIN_FRAGMENT_FRACTION if has_motion else 0.3) * areas.max())
+    kept: Array = (areas >= min_area)[components].astype(np.uint8)
+    if has_motion and not _is_upright_sector(kept):  # a static panel may touch the imaging area
+        near_motion = kept & cv2.dilate(changing, _make_disc(_OPENING_SIZE, lit))
+        changing_fraction = changing[kept > 0].mean()
+        if changing_fraction > 0.6 or (changing_fraction > 0.3 and _is_upright_sector(near_motion)):
+            kept = near_motion
     # Opening has rounded off the corners, such as the apex.
-    for _ in range(round(_THIN * max(lit.shape) / 2)):
+    for _ in range(round(_OPENING_SIZE * max(lit.shape) / 2)):
         kept |= cv2.dilate(kept, np.ones((3, 3), np.uint8)) & lit
     return np.asarray(kept)
 
@@ -117,26 +135,32 @@ def _is_upright_sector(echoes: Array) -> bool:
     return direction is not None and abs(direction) < 15
 
 
-def _make_disc(share: float, frame: Array) -> Array:
-    diameter = 2 * max(1, round(share * max(frame.shape) / 2)) + 1
+def _make_disc(side_fraction: float, frame: Array) -> Array:
+    diameter = 2 * max(1, round(side_fraction * max(frame.shape) / 2)) + 1
     return cv2.getStructuringElement(cv2.MORPH_ELLIPSE, (diameter, diameter))
 
 
 def _find_axis(hull: Array, echoes: Array) -> tuple[float | None, bool]:
-    """Take the two longest slanted edges of a hull for a sector's flanks. Return its direction, and if it is exact."""
+    """Return a sector's direction in degrees (None if the hull is no sector), and whether its flanks are sharp.
+
+    The flanks are taken to be the two longest slanted edges of the hull.
+    """
     side = math.sqrt(cv2.contourArea(hull))
     starts = cv2.approxPolyDP(hull, max(1.5, 0.015 * side), True)[:, 0].astype(float)
     edges = np.roll(starts, -1, 0) - starts
-    lengths = np.hypot(*edges.T) * (np.abs(edges).min(1) > 0.04 * np.abs(edges).max(1))  # other edges are cuts
+    is_slanted = np.abs(edges).min(1) > 0.04 * np.abs(edges).max(1)  # other edges are where the screen crops it
+    lengths = np.hypot(*edges.T) * is_slanted
     flanks = np.argsort(-lengths)[:2]
-    if side < _LEAST_SIDE or len(flanks) < 2 or lengths[flanks[1]] < 0.4 * side:
+    if side < _MIN_SIDE or len(flanks) < 2 or lengths[flanks[1]] < 0.4 * side:
         return None, False
-    one, other = edges[flanks] / lengths[flanks, None]  # one runs towards the apex, and the other away from it
-    if not _OPENING_DEG[0] < math.degrees(math.acos(np.clip(-one @ other, -1, 1))) < _OPENING_DEG[1]:
+    # Unit vectors, of which one runs towards the apex, and the other away from it.
+    first_flank, second_flank = edges[flanks] / lengths[flanks, None]
+    opening_deg = math.degrees(math.acos(np.clip(-first_flank @ second_flank, -1, 1)))
+    if not _SECTOR_ANGLE_RANGE_DEG[0] < opening_deg < _SECTOR_ANGLE_RANGE_DEG[1]:
         return None, False
     middles = starts[flanks] + edges[flanks] / 2
-    axis = (one - other) * np.sign((middles[0] - middles[1]) @ (one + other))
-    along = np.rint(starts[flanks] + np.linspace(0, 1, 32)[:, None, None] * edges[flanks]).astype(int)
-    reached = cv2.dilate(echoes, np.ones((3, 3), np.uint8))[along[..., 1], along[..., 0]]
+    axis = (first_flank - second_flank) * np.sign((middles[0] - middles[1]) @ (first_flank + second_flank))
+    flank_points = np.rint(starts[flanks] + np.linspace(0, 1, 32)[:, None, None] * edges[flanks]).astype(int)
+    reached = cv2.dilate(echoes, np.ones((3, 3), np.uint8))[flank_points[..., 1], flank_points[..., 0]]
     is_sharp = reached.mean(0).min() > 0.9 and lengths[flanks[1]] > 0.6 * side
     return math.degrees(math.atan2(*axis)), bool(is_sharp)

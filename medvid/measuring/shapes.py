@@ -1,4 +1,4 @@
-"""The geometry of a structure in a mask [H,W]. Costly steps look only at the structure's box, not at the frame."""
+"""Geometry and morphology of binary masks [H,W]. Costly steps are restricted to the mask's bounding box."""
 
 import cv2
 import numpy as np
@@ -11,7 +11,7 @@ CROSS = cv2.getStructuringElement(cv2.MORPH_CROSS, (3, 3))
 
 
 def find_box(mask: Bools, margin: int = 0) -> Box:
-    """Return the rectangle around a structure, with as much of a margin as the frame has room for."""
+    """Return the bounding box of a mask, with a margin that is clipped to the frame."""
     left, top, width, height = cv2.boundingRect(mask.view(np.uint8))
     bottom = min(mask.shape[0], top + height + margin)
     right = min(mask.shape[1], left + width + margin)
@@ -21,21 +21,21 @@ def find_box(mask: Bools, margin: int = 0) -> Box:
 
 
 def largest_piece(mask: Bools) -> Bools:
-    """Return a mask without its smaller pieces. Pixels that touch at a corner are connected."""
+    """Return the largest 8-connected component of a mask."""
     box = find_box(mask, margin=1)
     inside = box.cut(mask)
-    count, pieces = cv2.connectedComponents(inside.view(np.uint8))
+    count, components = cv2.connectedComponents(inside.view(np.uint8))
     if count <= 2:  # the background is one of them
         return mask
-    labels = pieces[inside].astype(int)
+    labels = components[inside].astype(int)
     areas = np.bincount(labels)
     largest = np.zeros(mask.shape, bool)
-    box.cut(largest)[:] = pieces == labels[areas[labels].argmax()]  # of equal pieces, the one that begins highest
+    box.cut(largest)[:] = components == labels[areas[labels].argmax()]  # on a tie, the one that begins highest
     return largest
 
 
 def fill_holes(mask: Bools) -> Bools:
-    """Return a mask together with all that it encloses."""
+    """Return a mask with its holes filled."""
     box = find_box(mask, margin=1)
     flooded = cv2.copyMakeBorder(box.cut(mask).view(np.uint8), 1, 1, 1, 1, cv2.BORDER_CONSTANT)
     cv2.floodFill(flooded, None, (0, 0), (2,))
@@ -44,8 +44,8 @@ def fill_holes(mask: Bools) -> Bools:
     return filled
 
 
-def grow(mask: Bools, steps: int) -> Bools:
-    """Return a mask with the pixels that lie within so many steps along rows and columns."""
+def dilate_mask(mask: Bools, steps: int) -> Bools:
+    """Dilate a mask by ``steps`` pixels in city-block distance."""
     return cv2.dilate(mask.view(np.uint8), CROSS, iterations=steps).view(bool)
 
 
@@ -62,7 +62,7 @@ def list_rim(mask: Bools) -> Integers:
     return list_pixels(inside & ~core) + box[:2]
 
 
-def measure_spread(mask: Bools, pixel: tuple[float, float]) -> tuple[Floats, Floats]:
+def measure_moments(mask: Bools, pixel: tuple[float, float]) -> tuple[Floats, Floats]:
     """Return the mean [2] and the covariance [2,2] of a structure's pixels, in the unit of their height and width."""
     box = find_box(mask)
     moments = cv2.moments(box.cut(mask).view(np.uint8))

@@ -1,4 +1,8 @@
-"""What lies around the left ventricle: where its base is, and where the sector may cut it off."""
+"""Find the anatomical context of the left ventricle: the direction of its base, its mitral plane, and the sector edge.
+
+Candidate directions of the base are scored by contact with the atrium, the cavity's length, a straight end, distance
+from the probe, and a gap in the myocardium. The median score over several frames decides.
+"""
 
 import functools
 import math
@@ -10,25 +14,25 @@ import cv2
 import numpy as np
 
 from medvid.measuring.sector import find_picture
-from medvid.measuring.shapes import fill_holes, find_box, grow, largest_piece, list_rim, measure_spread
-from medvid.measuring.ventricle import MOST_ASKEW, UNKNOWN, Surroundings
+from medvid.measuring.shapes import dilate_mask, fill_holes, find_box, largest_piece, list_rim, measure_moments
+from medvid.measuring.ventricle import MAX_AXIS_DEVIATION, NO_SURROUNDINGS, Surroundings
 from medvid.measuring.vocabulary import term
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import each_image
 from medvid_core.specs import OutputSpec
 
-_SIDE = 192
+_SECTOR_SEARCH_SIDE = 192
 """The sector is sought in frames of this size."""
 
-_NARROWEST_VALVE = 0.35
+_MIN_VALVE_WIDTH = 0.35
 """A shorter opening, relative to the square root of the cavity's area, does not show the mitral plane's direction."""
 
-_VOTERS = 15
-"""At most so many frames, spread evenly, decide where the base of a cine lies."""
+_MAX_VOTING_FRAMES = 15
+"""At most this many evenly spaced frames vote on the direction of the base."""
 
-_REACH = 3
-"""The atrium touches a cavity from so many pixels away, and the wall from one less."""
+_CONTACT_DISTANCE = 3
+"""The atrium counts as touching the cavity within this many pixels, and the wall within one less."""
 
 _ANGLES = np.radians(np.arange(0, 360, 5))
 _DIRECTIONS = np.column_stack([np.cos(_ANGLES), np.sin(_ANGLES)])
@@ -36,8 +40,8 @@ _DIRECTIONS = np.column_stack([np.cos(_ANGLES), np.sin(_ANGLES)])
 
 
 @dataclass(frozen=True)
-class _Clues:
-    """What one frame says about the base. Lengths are relative to the square root of the cavity's area.
+class _BaseEvidence:
+    """The evidence on the base's direction in one frame. Lengths are relative to the square root of the cavity's area.
 
     Attributes:
         points: the outline, from the cavity's centre, [N,2].
@@ -56,15 +60,15 @@ class _Clues:
     sector: Sector | None
 
     def score_directions(self) -> Floats:
-        """Return how much speaks for each of `_DIRECTIONS`."""
+        """Return a score with zero mean for each of `_DIRECTIONS`; the highest is the likeliest for the base."""
         heights = _DIRECTIONS @ self.points.T
         depths = heights.max(1, keepdims=True) - heights
         is_at_end = depths < 0.2
-        clues = np.array([is_at_end & self.at_atrium, depths < 0.04, is_at_end & self.is_open])
-        atrium, straightness, gap = np.minimum(clues.sum(2) / self.side, 1)
+        cues = np.array([is_at_end & self.at_atrium, depths < 0.04, is_at_end & self.is_open])
+        atrium, straightness, gap = np.minimum(cues.sum(2) / self.side, 1)
         length = np.log(((_DIRECTIONS @ self.covariance) * _DIRECTIONS).sum(1)) / 2
         away_from_probe = _DIRECTIONS @ self.sector.direction if self.sector else 0
-        # A wall often drops out, so a gap weighs least: it tells the two ends apart, but cannot turn the axis sideways.
+        # The wall often drops out, so a gap weighs least: it can choose between the ends, but not turn the axis.
         scores: Floats = 8 * atrium + 6 * length + 3 * straightness + 2 * away_from_probe + 1.5 * gap
         return scores - np.mean(scores)
 
@@ -86,7 +90,7 @@ class Sector:
 
 def find_class(output: OutputSpec, name: str) -> int | None:
     """Return the mask value of a structure of the vocabulary; None unless exactly one class has a name for it."""
-    values = [value for value, own in enumerate(output.mask_classes) if value and term(own) == term(name)]
+    values = [value for value, class_name in enumerate(output.mask_classes) if value and term(class_name) == term(name)]
     return values[0] if len(values) == 1 else None
 
 
@@ -94,28 +98,28 @@ def find_sector(case: Case, shape: tuple[int, ...]) -> Sector | None:
     """Return the sector of a video, for masks of this shape that cover its whole frames."""
     if "video" not in case.streams:
         return None
-    zoom = min(1.0, _SIDE / max(shape))
+    zoom = min(1.0, _SECTOR_SEARCH_SIDE / max(shape))
     size = max(1, round(shape[1] * zoom)), max(1, round(shape[0] * zoom))
-    numbers = np.unique(np.linspace(0, case.frames - 1, 8).round().astype(int)).tolist()
-    brightest = (functools.reduce(cv2.max, cv2.split(image)) for _, image in each_image(case.streams["video"], numbers))
-    picture = find_picture(np.stack([cv2.resize(grey, size, interpolation=cv2.INTER_AREA) for grey in brightest]))
-    if picture.direction_deg is None:
+    indices = np.unique(np.linspace(0, case.frames - 1, 8).round().astype(int)).tolist()
+    brightest = (functools.reduce(cv2.max, cv2.split(image)) for _, image in each_image(case.streams["video"], indices))
+    imaging_area = find_picture(np.stack([cv2.resize(grey, size, interpolation=cv2.INTER_AREA) for grey in brightest]))
+    if imaging_area.direction_deg is None:
         return None
-    outside = cv2.resize((~picture.inside).view(np.uint8), shape[::-1], interpolation=cv2.INTER_NEAREST) > 0
-    edge = grow(outside, math.ceil(2 / zoom)) & ~outside
-    angle = math.radians(picture.direction_deg)
+    outside = cv2.resize((~imaging_area.inside).view(np.uint8), shape[::-1], interpolation=cv2.INTER_NEAREST) > 0
+    edge = dilate_mask(outside, math.ceil(2 / zoom)) & ~outside
+    angle = math.radians(imaging_area.direction_deg)
     return Sector(int(np.count_nonzero(~outside)), edge, np.array([math.cos(angle), math.sin(angle)]))
 
 
 def survey_frame(classes: Array, output: OutputSpec, sector: Sector | None, aspect: float = 1.0) -> Surroundings:
-    """Find the base in the classes [H,W] of a frame that stands alone; see `survey_cine`."""
-    return survey_cine(lambda frame: classes, range(1), output, sector, aspect)(0)
+    """Return the surroundings in the class map [H,W] of a single frame; see `make_surroundings_finder`."""
+    return make_surroundings_finder(lambda frame: classes, range(1), output, sector, aspect)(0)
 
 
-def survey_cine(
+def make_surroundings_finder(
     read_mask: Callable[[int], Array], frames: range, output: OutputSpec, sector: Sector | None, aspect: float
 ) -> Callable[[int], Surroundings]:
-    """Return a function that finds what lies around the cavity in one of some frames, which show the same view.
+    """Return a function from a frame's index to the cavity's `Surroundings`, for frames that show the same view.
 
     The frames decide together in which direction the base lies. An opening in a single frame only sets the tilt of the
     mitral plane, and only if it faces that way. ``aspect`` is the width of a pixel over its height.
@@ -123,58 +127,63 @@ def survey_cine(
     pixel = np.array([1.0, aspect])
     labels = [find_class(output, name) for name in ("lv", "myo", "la")]
 
-    polling = threading.Lock()  # several threads may survey frames, and one poll is enough
+    voting_lock = threading.Lock()  # several threads may call the function, but the votes are collected only once
 
     @functools.cache
-    def poll_voters() -> dict[int, _Clues]:
-        voters = frames[:: math.ceil(len(frames) / _VOTERS)]
-        return {frame: clues for frame in voters if (clues := _find_clues(read_mask(frame), labels, sector, pixel))}
+    def collect_votes() -> dict[int, _BaseEvidence]:
+        voters = frames[:: math.ceil(len(frames) / _MAX_VOTING_FRAMES)]
+        evidence_by_frame = {frame: _collect_evidence(read_mask(frame), labels, sector, pixel) for frame in voters}
+        return {frame: evidence for frame, evidence in evidence_by_frame.items() if evidence}
 
     @functools.cache
-    def elect_axis() -> Floats:
-        return _choose_axis(poll_voters().values())
+    def get_voted_axis() -> Floats:
+        return _choose_axis(collect_votes().values())
 
-    def survey(frame: int) -> Surroundings:
-        with polling:
-            voters = poll_voters()
-        clues = voters.get(frame) or _find_clues(read_mask(frame), labels, sector, pixel)
-        if clues is None:
-            return UNKNOWN
-        axis = elect_axis() if voters else _choose_axis([clues])
-        plane = _fit_plane(clues.points[clues.at_atrium if clues.at_atrium.any() else clues.is_open], axis)
-        edge = clues.sector.edge if clues.sector else None
+    def find_surroundings(frame: int) -> Surroundings:
+        with voting_lock:
+            voters = collect_votes()
+        evidence = voters.get(frame) or _collect_evidence(read_mask(frame), labels, sector, pixel)
+        if evidence is None:
+            return NO_SURROUNDINGS
+        axis = get_voted_axis() if voters else _choose_axis([evidence])
+        plane = _fit_plane(evidence.points[evidence.at_atrium if evidence.at_atrium.any() else evidence.is_open], axis)
+        edge = evidence.sector.edge if evidence.sector else None
         return Surroundings(axis / pixel, None if plane is None else plane / pixel, edge)
 
-    return survey
+    return find_surroundings
 
 
-def _choose_axis(voters: Iterable[_Clues]) -> Floats:
-    axis: Floats = _DIRECTIONS[np.median([clues.score_directions() for clues in voters], axis=0).argmax()]
+def _choose_axis(voters: Iterable[_BaseEvidence]) -> Floats:
+    axis: Floats = _DIRECTIONS[np.median([evidence.score_directions() for evidence in voters], axis=0).argmax()]
     return axis
 
 
-def _find_clues(classes: Array, labels: Sequence[int | None], sector: Sector | None, pixel: Floats) -> _Clues | None:
-    """Return a frame's clues to the base, given the labels of cavity, wall and atrium; None without a cavity."""
-    of_cavity, of_wall, of_atrium = labels
-    cavity = largest_piece(classes == of_cavity)
+def _collect_evidence(
+    classes: Array, labels: Sequence[int | None], sector: Sector | None, pixel: Floats
+) -> _BaseEvidence | None:
+    """Return a frame's evidence on the base, given the labels of cavity, wall and atrium; None without a cavity."""
+    cavity_label, wall_label, atrium_label = labels
+    cavity = largest_piece(classes == cavity_label)
     if not cavity.any():
         return None
-    box = find_box(cavity, _REACH)
+    box = find_box(cavity, _CONTACT_DISTANCE)
     cavity = fill_holes(box.cut(cavity))
     rim = list_rim(cavity)
     rows, columns = rim.T
     area = np.count_nonzero(cavity)
     side = math.sqrt(area)
-    at_wall = grow(box.cut(classes) == of_wall, _REACH - 1)[rows, columns]
+    at_wall = dilate_mask(box.cut(classes) == wall_label, _CONTACT_DISTANCE - 1)[rows, columns]
     is_open = ~at_wall & at_wall.any()
-    is_atrium = classes == of_atrium
-    at_atrium = grow(box.cut(is_atrium), _REACH)[rows, columns]
-    at_atrium &= at_atrium.sum() > _NARROWEST_VALVE * side and np.count_nonzero(is_atrium) > 0.1 * area  # no mere speck
-    sector = sector if sector and sector.area >= 1.5 * area else None  # a lone bright shape is no sector
+    is_atrium = classes == atrium_label
+    at_atrium = dilate_mask(box.cut(is_atrium), _CONTACT_DISTANCE)[rows, columns]
+    is_real_atrium = at_atrium.sum() > _MIN_VALVE_WIDTH * side and np.count_nonzero(is_atrium) > 0.1 * area
+    at_atrium &= is_real_atrium  # and not a mere speck
+    if sector and sector.area < 1.5 * area:  # a lone bright shape is no sector
+        sector = None
 
-    centre, covariance = measure_spread(cavity, (pixel[0], pixel[1]))
+    centre, covariance = measure_moments(cavity, (pixel[0], pixel[1]))
     points = (rim * pixel - centre) / (side * math.sqrt(pixel.prod()))
-    return _Clues(points, at_atrium, is_open, side, covariance + np.diag(pixel**2) / 12, sector)
+    return _BaseEvidence(points, at_atrium, is_open, side, covariance + np.diag(pixel**2) / 12, sector)
 
 
 def _fit_plane(opening: Floats, axis: Floats) -> Floats | None:
@@ -184,5 +193,5 @@ def _fit_plane(opening: Floats, axis: Floats) -> Floats | None:
         return None
     variances, axes = np.linalg.eigh(np.cov(basal.T, bias=True))
     thickness, length = np.sqrt(12 * variances.clip(min=0))
-    is_plane = length > max(3 * thickness, _NARROWEST_VALVE) and abs(axes[:, 1] @ axis) < math.sin(MOST_ASKEW)
+    is_plane = length > max(3 * thickness, _MIN_VALVE_WIDTH) and abs(axes[:, 1] @ axis) < math.sin(MAX_AXIS_DEVIATION)
     return axes[:, 1] if is_plane else None

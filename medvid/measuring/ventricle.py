@@ -1,15 +1,15 @@
-"""The left ventricle in a mask: its class, and its division into discs along the long axis, to compute volumes.
+"""Left-ventricular volumes from a mask by the method of discs (Simpson's rule), and the landmarks that it needs.
 
 The long axis runs from the middle of the mitral plane to the apex, the point of the cavity farthest from it (Lang et
 al., Journal of the American Society of Echocardiography 2015). A mask does not mark these; they are found as follows,
 in mm:
 
-1. If there are several pieces, the largest is the ventricle.
-2. Base and apex lie on its first principal axis, and the base is the straighter end. The caller may know better: see
+1. If there are several connected components, the largest is the ventricle.
+2. Base and apex lie on its first principal axis, and the base is the straighter end. The caller may override both with
    `Surroundings`.
 3. The mitral plane ends in two corners, the pixels farthest towards the base and to either side: those for which height
-   + `_SIDEWAYS` · width, and height - `_SIDEWAYS` · width, is largest, in coordinates of that axis. The plane may be
-   tilted by 26 degrees. Its middle is the middle of the two corners.
+   + `_LATERAL_WEIGHT` · width, and height - `_LATERAL_WEIGHT` · width, is largest, in coordinates of that axis.
+   The plane may be tilted by 26 degrees. Its middle is the middle of the two corners.
 
 The discs stand at right angles to the long axis and are equally thick. The diameter of a disc is the area of the mask
 within it divided by its thickness; a pixel on the border of two discs is shared between them. Area beyond either end of
@@ -22,20 +22,20 @@ from typing import NamedTuple
 
 import numpy as np
 
-from medvid.measuring.shapes import find_box, largest_piece, list_pixels, list_rim, measure_spread
+from medvid.measuring.shapes import find_box, largest_piece, list_pixels, list_rim, measure_moments
 from medvid.measuring.vocabulary import term
 from medvid_core.arrays import Bools, Floats
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 
 DISCS = 20
-_SIDEWAYS = 0.5
-MOST_ASKEW = math.radians(25)
-"""By this angle, the axis in one frame may differ from the known direction of the base."""
+_LATERAL_WEIGHT = 0.5
+MAX_AXIS_DEVIATION = math.radians(25)
+"""The largest angle between the long axis in one frame and the known direction of the base."""
 
 
 class Surroundings(NamedTuple):
-    """What is known around a cavity. Directions are in rows and columns; without them, its shape decides.
+    """Anatomical context of a cavity. Directions are (row, column) vectors; without them, the cavity's shape decides.
 
     Attributes:
         towards_base: the direction from the apex to the base, roughly.
@@ -48,7 +48,7 @@ class Surroundings(NamedTuple):
     sector_edge: Bools | None = None
 
 
-UNKNOWN = Surroundings()
+NO_SURROUNDINGS = Surroundings()
 
 
 def left_ventricle(output: OutputSpec) -> int:
@@ -60,60 +60,62 @@ def left_ventricle(output: OutputSpec) -> int:
     lv = term("lv")
     assert lv is not None
     first = 0 if len(output.classes) == 1 else 1
-    found = [number for number, name in enumerate(output.classes[first:], 1) if term(name) is lv]
-    if len(found) != 1:
-        what = "more than one class has" if found else "no class has"
+    labels = [label for label, name in enumerate(output.classes[first:], 1) if term(name) is lv]
+    if len(labels) != 1:
+        problem = "more than one class has" if labels else "no class has"
         raise ConfigError(
-            f"The left ventricle is to be measured, but {what} a name for it: {', '.join(output.classes)}. "
+            f"The left ventricle is to be measured, but {problem} a name for it: {', '.join(output.classes)}. "
             f"Known names: lv, {', '.join(lv.aliases)}. Name the class so (dataset.classes=[…] where the data set has "
             "that setting), or leave out metrics such as ejection-fraction and temporal-consistency."
         )
-    return found[0]
+    return labels[0]
 
 
-def discs(mask: Bools, spacing: tuple[float, float], around: Surroundings = UNKNOWN) -> Floats:
+def discs(mask: Bools, spacing: tuple[float, float], surroundings: Surroundings = NO_SURROUNDINGS) -> Floats:
     """Return the diameters of `DISCS` discs from base to apex, then the length of the long axis, [DISCS+1].
 
     Args:
         mask: the cavity, [H,W].
         spacing: size of a pixel (row, column), in the unit of the result.
-        around: what tells where its base is.
+        surroundings: the direction of the base, if it is known.
 
     Returns:
         All NaN if the mask is empty.
     """
-    piece = largest_piece(mask)
-    if not piece.any():
+    cavity = largest_piece(mask)
+    if not cavity.any():
         return np.full(DISCS + 1, math.nan)
-    corners, apex = find_landmarks(piece, spacing, around)
-    return cut_into_discs(piece, corners.mean(0), apex, spacing)
+    corners, apex = find_landmarks(cavity, spacing, surroundings)
+    return cut_into_discs(cavity, corners.mean(0), apex, spacing)
 
 
 def cut_into_discs(chamber: Bools, base: Floats, apex: Floats, spacing: tuple[float, float]) -> Floats:
     """Return the `discs` of a chamber [H,W] along the axis from one point to another, in the unit of the spacing."""
     axis = apex - base
     length = float(np.hypot(*axis))
-    along = axis / length if length else np.array([1.0, 0.0])
-    half_pixel = float(np.hypot(*(along * spacing))) / 2  # outlines pass half a pixel beyond the outermost centres
+    direction = axis / length if length else np.array([1.0, 0.0])
+    half_pixel = float(np.hypot(*(direction * spacing))) / 2  # outlines pass half a pixel beyond the outermost centres
     length += 2 * half_pixel
     box = find_box(chamber)
-    of_rows = (np.arange(box.top, box.top + box.height) * spacing[0] - base[0]) * along[0] + half_pixel
-    of_columns = (np.arange(box.left, box.left + box.width) * spacing[1] - base[1]) * along[1]
-    depths = np.sort(np.add.outer(of_rows, of_columns)[box.cut(chamber)])  # of each pixel's centre, along the axis
-    width = float(np.abs(along) @ spacing)  # extent of a pixel along the axis
+    row_depths = (np.arange(box.top, box.top + box.height) * spacing[0] - base[0]) * direction[0] + half_pixel
+    column_depths = (np.arange(box.left, box.left + box.width) * spacing[1] - base[1]) * direction[1]
+    depths = np.sort(
+        np.add.outer(row_depths, column_depths)[box.cut(chamber)]
+    )  # of each pixel's centre, along the axis
+    width = float(np.abs(direction) @ spacing)  # extent of a pixel along the axis
     borders = np.linspace(0, length, DISCS + 1)[1:-1]
     firsts, stops = np.searchsorted(depths, (borders - width / 2, borders + width / 2)).tolist()
-    below = [0.0]
+    cumulative_pixels = [0.0]
     for border, first, stop in zip(borders.tolist(), firsts, stops, strict=True):
-        below.append(first + ((border - depths[first:stop]) / width + 0.5).sum())
-    below.append(len(depths))
-    return np.append(np.diff(below) * spacing[0] * spacing[1] * DISCS / length, length)
+        cumulative_pixels.append(first + ((border - depths[first:stop]) / width + 0.5).sum())
+    cumulative_pixels.append(len(depths))
+    return np.append(np.diff(cumulative_pixels) * spacing[0] * spacing[1] * DISCS / length, length)
 
 
-def summed_discs(one: Floats, other: Floats) -> float:
-    """Return the volume in ml from the discs [DISCS+1] of two views in mm; a single view is given twice."""
-    length = max(one[DISCS], other[DISCS])
-    return float(math.pi / 4 * length / DISCS * (one[:DISCS] @ other[:DISCS])) / 1000
+def summed_discs(first_view: Floats, second_view: Floats) -> float:
+    """Return the biplane volume in ml from the discs [DISCS+1] of two views in mm. For one plane, pass a view twice."""
+    length = max(first_view[DISCS], second_view[DISCS])
+    return float(math.pi / 4 * length / DISCS * (first_view[:DISCS] @ second_view[:DISCS])) / 1000
 
 
 def average_discs(beats: Floats) -> Floats:
@@ -132,31 +134,39 @@ def elongation(mask: Bools, spacing: tuple[float, float]) -> float:
     """Return the ratio of the principal axes of a cavity [H,W]: 1 for a disc, NaN if the mask is empty."""
     if not mask.any():
         return math.nan
-    _, covariance = measure_spread(largest_piece(mask), spacing)
+    _, covariance = measure_moments(largest_piece(mask), spacing)
     short, long = np.linalg.eigvalsh(covariance + np.diag(np.square(spacing)) / 12)
     return math.sqrt(long / short)
 
 
-def find_landmarks(piece: Bools, spacing: tuple[float, float], around: Surroundings) -> tuple[Floats, Floats]:
+def find_landmarks(cavity: Bools, spacing: tuple[float, float], surroundings: Surroundings) -> tuple[Floats, Floats]:
     """Return both ends of the mitral plane [2,2] and the apex [2] of a cavity [H,W], in the unit of the spacing."""
-    centre, covariance = measure_spread(piece, spacing)
-    if around.along_base is None:
+    centre, covariance = measure_moments(cavity, spacing)
+    if surroundings.along_base is None:
         up = np.linalg.eigh(covariance)[1][:, 1]
     else:
-        along = around.along_base * spacing
-        up = np.array([-along[1], along[0]]) / np.hypot(*along)
-    known = None if around.towards_base is None else around.towards_base * spacing
-    if known is not None and abs(up @ known) < math.cos(MOST_ASKEW) * np.hypot(*known):
-        up = known / np.hypot(*known)  # the principal axis of a round cavity may point anywhere
-    # Every landmark lies on the rim. The inner pixels count only if the shape must tell which end is the base.
-    points = (list_pixels(piece) if known is None else list_rim(piece)).astype(np.float64) * spacing
+        mitral_direction = surroundings.along_base * spacing
+        up = np.array([-mitral_direction[1], mitral_direction[0]]) / np.hypot(*mitral_direction)
+    base_direction = None if surroundings.towards_base is None else surroundings.towards_base * spacing
+    if base_direction is not None and abs(up @ base_direction) < math.cos(MAX_AXIS_DEVIATION) * np.hypot(
+        *base_direction
+    ):
+        up = base_direction / np.hypot(*base_direction)  # the principal axis of a round cavity may point anywhere
+    # Every landmark lies on the rim. The inner pixels are needed only if the shape must decide which end is the base.
+    pixels = list_pixels(cavity) if base_direction is None else list_rim(cavity)
+    points = pixels.astype(np.float64) * spacing
     centred = points - centre
     height = centred @ up
     width = centred @ np.array([-up[1], up[0]])
-    is_turned = _count_flat(height, width) < _count_flat(-height, width) if known is None else up @ known < 0
-    height = -height if is_turned else height
-    corners = points[[(height + _SIDEWAYS * width).argmax(), (height - _SIDEWAYS * width).argmax()]]
-    return corners, points[((points - corners.mean(0)) ** 2).sum(1).argmax()]
+    if base_direction is None:
+        is_upside_down = _count_flat(height, width) < _count_flat(-height, width)
+    else:
+        is_upside_down = up @ base_direction < 0
+    if is_upside_down:
+        height = -height
+    corners = points[[(height + _LATERAL_WEIGHT * width).argmax(), (height - _LATERAL_WEIGHT * width).argmax()]]
+    apex = points[((points - corners.mean(0)) ** 2).sum(1).argmax()]
+    return corners, apex
 
 
 def _count_flat(height: Floats, width: Floats) -> int:

@@ -1,4 +1,4 @@
-"""Names of structures, views, findings and numbers, and what data sets call them.
+"""A vocabulary of structures, views, findings and measurements with their aliases, and heuristics on class names.
 
 An alias means the same as its term. Whatever needs judgement (is ``patient`` the same as ``abnormal``?) is left to
 the user: see `medvid.evaluation.mapping`.
@@ -14,7 +14,7 @@ from medvid_core.specs import OutputSpec
 
 LESION_METRICS = ("dice-present", "lesions-found", "empty-frames-marked", "false-alarms-a-minute")
 
-_SIDE = re.compile(r"(left|right|sinist|dext)\w*|[lr]t?|sin|dex", re.IGNORECASE)
+_LATERALITY = re.compile(r"(left|right|sinist|dext)\w*|[lr]t?|sin|dex", re.IGNORECASE)
 
 _LESION = re.compile(
     r"(lesion|tumou?r|mass|polyp|nodule|cyst|ulcer|cancer|metastas[ie]s|[a-z]{3,}oma|benign|malign\w*)s?"
@@ -37,7 +37,7 @@ class Term:
     """One entry of the vocabulary.
 
     Attributes:
-        kind: what it is.
+        kind: its category.
         name: medvid's name, such as ``lv``.
         meaning: in words; for a code, the meaning that DICOM gives it (PS3.16).
         code: SNOMED CT, coding scheme ``SCT``; empty if there is none.
@@ -126,7 +126,7 @@ def folded(name: str) -> str:
     return re.sub(r"(?<=[^\W\d_])[\s_.-]+(?=\w)|(?<=\d)[\s_-]+(?=[^\W\d_])", "", name.strip().casefold())
 
 
-_BY_NAME = {folded(name): each for each in TERMS for name in (each.name, each.meaning, *each.aliases)}
+_BY_NAME = {folded(name): entry for entry in TERMS for name in (entry.name, entry.meaning, *entry.aliases)}
 
 
 def term(name: str, kind: Kind | None = None) -> Term | None:
@@ -134,27 +134,32 @@ def term(name: str, kind: Kind | None = None) -> Term | None:
 
     CardiacUDC's ``4`` is the apical four-chamber view only if a view is asked for.
     """
-    found = _BY_NAME.get("a4c" if (name, kind) == ("4", "view") else folded(name))
-    return found if found is not None and kind in (None, found.kind) else None
+    if kind == "view" and name == "4":
+        name = "a4c"
+    entry = _BY_NAME.get(folded(name))
+    return entry if entry is not None and kind in (None, entry.kind) else None
 
 
 def names_sides(outputs: Iterable[OutputSpec]) -> bool:
-    """Whether a name says left or right. The chambers of the heart do not count: they are no mirror images."""
+    """Return whether an output or class is named left or right. Heart chambers do not count: they are not symmetric."""
     names = [name for output in outputs for name in (output.name, *output.classes) if not term(name)]
-    return any(_SIDE.fullmatch(word) for name in names for word in re.findall("[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name))
+    return any(
+        _LATERALITY.fullmatch(word) for name in names for word in re.findall("[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)
+    )
 
 
 def names_lesion(name: str) -> bool:
     """Whether a class is named as a lesion, as ``non_neoplastic_polyp`` is, but not ``non-tumour``."""
     words = re.findall("[a-z]+", name.lower())
-    affirmed = [word for before, word in itertools.pairwise(["", *words]) if before != "non"]
+    affirmed = [word for previous_word, word in itertools.pairwise(["", *words]) if previous_word != "non"]
     return _NOT_A_LESION.isdisjoint(words) and any(map(_LESION.fullmatch, affirmed))
 
 
 def names_no_lesion(name: str) -> bool:
     """Whether a class is known anatomy, or is named as healthy or by a negation."""
     words = re.findall("[a-z]+", name.lower())
-    return names_organ(name) or not (names_lesion(name) or {"non", *_NOT_A_LESION}.isdisjoint(words))
+    is_negated_or_healthy = not {"non", *_NOT_A_LESION}.isdisjoint(words)
+    return names_organ(name) or (is_negated_or_healthy and not names_lesion(name))
 
 
 def names_organ(name: str) -> bool:
@@ -180,13 +185,13 @@ def rate_health(name: str) -> int:
 
 
 def find_normal(classes: Iterable[str]) -> int:
-    """Return the index of the healthiest class; the first, if the names do not tell. Of two, the other is positive."""
+    """Return the index of the healthiest class; the first in case of a tie. Of two classes, the other is positive."""
     ratings = list(map(rate_health, classes))
     return ratings.index(max(ratings))
 
 
 def find_background(classes: Iterable[str]) -> int:
-    """Return the index of the class of frames that lies between bouts; -1 if there is none."""
+    """Return the index of the frame class that means "no event"; -1 if there is none."""
     names = list(classes)
     names = names if "background" in names else list(map(folded, names))
     background = "absent" if sorted(names) == ["absent", "present"] else "background"

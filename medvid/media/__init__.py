@@ -1,1 +1,1 @@
-"""Decode video files and find the ultrasound sector. The core reaches both through the hooks in `medvid.builtin`."""
+"""Read, inspect and augment videos, and find the ultrasound sector. The core calls this code via `medvid.builtin`."""

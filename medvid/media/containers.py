@@ -1,7 +1,7 @@
-"""Video files through PyAV (FFmpeg's libraries): which stream is the video, and which frames it holds.
+"""Container-level access to video files through PyAV (FFmpeg): open the video stream, and index its frames.
 
-MP4 and MOV, Matroska and WebM, and AVI carry an index: their frames are listed without decoding, unless some packets
-may show no picture. So are those of GIF files. All others are decoded once.
+MP4 and MOV, Matroska and WebM, and AVI files have an index, so their frames are listed without decoding, unless some
+packets may decode to no frame. The same holds for GIF. All other formats are decoded once to list their frames.
 """
 
 import errno
@@ -26,54 +26,59 @@ from av.video.stream import VideoStream
 
 from medvid.audience import for_commands, name_file
 from medvid.media import mp4
-from medvid.media.damage import State, state_of
+from medvid.media.damage import Integrity, check_integrity
 from medvid.media.files import FileVersion, check_limits
 from medvid.media.timing import UNKNOWN
 from medvid_core import limits
 from medvid_core.errors import DataError, TransientError, find_remedy, quoted, raise_if_unavailable
 
-BARE = ("h264", "hevc", "m4v", "mpegvideo")
-"""FFmpeg's names for streams without a container."""
+ELEMENTARY_FORMATS = ("h264", "hevc", "m4v", "mpegvideo")
+"""FFmpeg's names for elementary streams, which have no container."""
 
-STREAMS = ("mpeg", "mpegts", *BARE)
-"""Those and the MPEG streams: start codes divide them into frames, and time stamps may repeat or be missing."""
+MPEG_STREAM_FORMATS = ("mpeg", "mpegts", *ELEMENTARY_FORMATS)
+"""Elementary, program and transport streams. Start codes delimit their frames; timestamps may repeat or be missing."""
 
-_INDEXED = ("mov,mp4", "matroska", "avi", "gif")
-_LAYERED = ("gif", "apng")  # each frame is drawn over those before it
-_PIPED = 2**30  # frames that FFmpeg declares in an AVI file whose header it cannot return to
-_HIDDEN_FRAMES = ("vp8",)  # some packets show no picture, so packets do not count frames
-_GUESSED = ("h264", "hevc")  # AVI files store no time stamps, and FFmpeg guesses wrong ones for these codecs
-_ON_DISCS = ("mpeg1video", "mpeg2video")
-_STILL = ("mjpeg", "png", "bmp")
-_NO_ZEROS = {"h264": 2048, "hevc": 2048, "vp8": 2048, "vp9": 2048}
-"""Codec → length of a run of zero bytes that its data hold only as padding."""
-_NO_ZEROS_IN_STREAMS = dict.fromkeys(("h264", "hevc", "mpeg4", *_ON_DISCS), 128)  # they would look like a start code
-_LARGE = 2**24  # pixels: decoding several such frames at once takes gigabytes
+_INDEXED_FORMATS = ("mov,mp4", "matroska", "avi", "gif")
+_LAYERED_FORMATS = ("gif", "apng")  # each frame is composited over the previous ones, so seeking is impossible
+_PIPED_AVI_FRAME_COUNT = 2**30  # the frame count that FFmpeg writes if it cannot seek back to the header, as in a pipe
+_HIDDEN_FRAME_CODECS = ("vp8",)  # some packets are never displayed, so there are more packets than frames
+_GUESSED_TIMESTAMP_CODECS = (
+    "h264",
+    "hevc",
+)  # AVI files store no time stamps, and FFmpeg guesses wrong ones for these codecs
+_DISC_CODECS = ("mpeg1video", "mpeg2video")
+_STILL_IMAGE_CODECS = ("mjpeg", "png", "bmp")
+_ZERO_RUN_LIMITS = {"h264": 2048, "hevc": 2048, "vp8": 2048, "vp9": 2048}
+"""Codec → length of a run of zero bytes that, unless it is padding, indicates overwritten data."""
+_ZERO_RUN_LIMITS_IN_STREAMS = dict.fromkeys(
+    ("h264", "hevc", "mpeg4", *_DISC_CODECS), 128
+)  # they would look like a start code
+_LARGE_FRAME_PIXELS = 2**24  # pixels: decoding several such frames at once takes gigabytes
 _PROGRESSIVE = 1  # AV_FIELD_PROGRESSIVE
-_FIELD_RATE = 45  # cameras record 50 or 60 fields a second
-_MOST_THREADS = 16  # FFmpeg's own limit when it chooses
-_COMPARED = 8  # packets that must agree with the index
-_PLACEHOLDER = 8
-"""MPEG-4 packets of up to this many bytes may stand for a dropped frame, and show no picture."""
+_MIN_FIELD_RATE = 45  # cameras record 50 or 60 fields a second
+_MAX_THREADS = 16  # FFmpeg's own limit when it chooses
+_NUM_VERIFIED_PACKETS = 8  # the container's index is trusted if this many first packets agree with it
+_MAX_PLACEHOLDER_BYTES = 8
+"""An MPEG-4 packet of up to this many bytes may be a placeholder for a dropped frame, and decode to nothing."""
 
 
-def remedy(path: str) -> str:
+def suggest_repair(path: str) -> str:
     """Return what to do about a damaged file."""
     repair = f", or re-encode what is left of it: ffmpeg -i {quoted(path)} fixed.mp4"
     return f"Copy it again from its source{for_commands(repair, '.')}"
 
 
 @contextmanager
-def opened(path: str) -> Iterator[tuple[InputContainer, VideoStream]]:
-    """Open a file and its video stream; errors are those of `named`."""
-    with named(path), open_file(path) as container:
+def open_video(path: str) -> Iterator[tuple[InputContainer, VideoStream]]:
+    """Open a file, and yield its container and video stream. FFmpeg's errors become a `DataError`."""
+    with translate_ffmpeg_errors(path), open_file(path) as container:
         yield container, stream_of(container, path)
 
 
 def open_file(path: str, trial: bool = True) -> InputContainer:
-    """Open a file whatever its name, which may look like an address (``12:30.mp4``), and whatever its title.
+    """Open a path as a local file, even if it looks like a URL (``12:30.mp4``).
 
-    Without a ``trial``, FFmpeg does not decode the first frames to learn what the header leaves open.
+    With ``trial``, FFmpeg decodes the first frames to find the stream parameters that the header omits.
     """
     options = decoder_limits() if trial else {"codec_whitelist": "none"}
     return av.open(f"file:{path}", options=options)
@@ -88,39 +93,42 @@ def stream_of(container: InputContainer, path: str) -> VideoStream:
     """Return the video of a file, ready to decode.
 
     Raises:
-        DataError: there is none, it exceeds the limits, or its values have no known white.
+        DataError: there is none, it exceeds the limits, or its white level is unknown.
     """
-    stream = main_stream(container)
+    stream = find_main_stream(container)
     if stream is None:
         advice = for_commands("Remove it from the data, or convert it.", "Convert it.")
         raise DataError(f"{for_commands(path, 'The file')} has no video stream that FFmpeg can decode. {advice}")
-    require_white(stream, f"The {name_file('video', path)}")
-    height, width = _frame_size(stream) if stream.codec_context.width else _stated_size(path, stream.index)
+    require_known_white_level(stream, f"The {name_file('video', path)}")
+    height, width = _frame_size(stream) if stream.codec_context.width else _read_header_size(path, stream.index)
     check_limits(f"The {name_file('video', path)}", height, width, len(stream.index_entries))
     stream.codec_context.options = decoder_limits()
-    stream.codec_context.thread_type = "SLICE" if height * width > _LARGE else "AUTO"
-    stream.codec_context.thread_count = decoding_threads()
+    stream.codec_context.thread_type = "SLICE" if height * width > _LARGE_FRAME_PIXELS else "AUTO"
+    stream.codec_context.thread_count = count_decoding_threads()
     return stream
 
 
-def decoding_threads() -> int:
-    """Return as many as PyTorch computes with: all cores in a process that reads alone, and one in a loader's worker.
+def count_decoding_threads() -> int:
+    """Return PyTorch's thread count: all cores in a process that reads by itself, and one in a DataLoader worker.
 
     Several threads take a third more CPU time than one, so they pay only where cores would be idle.
     """
-    if count := getattr(sys.modules.get("torch"), "get_num_threads", None):  # importing it takes seconds
-        return min(int(count()), _MOST_THREADS)
-    given = os.environ.get("OMP_NUM_THREADS", "")
-    return min(max(1, int(given)) if given.isdecimal() else os.process_cpu_count() or 1, _MOST_THREADS)
+    get_num_threads = getattr(sys.modules.get("torch"), "get_num_threads", None)  # importing torch takes seconds
+    if get_num_threads:
+        return min(int(get_num_threads()), _MAX_THREADS)
+    user_threads = os.environ.get("OMP_NUM_THREADS", "")
+    if user_threads.isdecimal():
+        return min(max(1, int(user_threads)), _MAX_THREADS)
+    return min(os.process_cpu_count() or 1, _MAX_THREADS)
 
 
-def live_stream(container: InputContainer, what: str) -> VideoStream:
-    """Return the video of a device or an address, as `stream_of` does for a file; errors begin with ``what``."""
-    stream = main_stream(container)
+def live_stream(container: InputContainer, subject: str) -> VideoStream:
+    """Return the video of a camera or a URL, as `stream_of` does for a file. Errors begin with ``subject``."""
+    stream = find_main_stream(container)
     if stream is None:
-        raise DataError(f"{what} has no video stream that FFmpeg can decode.")
-    require_white(stream, what)
-    check_limits(what, *_frame_size(stream))
+        raise DataError(f"{subject} has no video stream that FFmpeg can decode.")
+    require_known_white_level(stream, subject)
+    check_limits(subject, *_frame_size(stream))
     stream.codec_context.options = decoder_limits()
     return stream
 
@@ -129,58 +137,64 @@ def _frame_size(stream: VideoStream) -> tuple[int, int]:
     return stream.codec_context.height, stream.codec_context.width
 
 
-def _stated_size(path: str, index: int) -> tuple[int, int]:
-    """Read height and width of a stream without any decoder: one that refuses a size also erases it."""
+def _read_header_size(path: str, index: int) -> tuple[int, int]:
+    """Read a stream's height and width without a decoder, since a decoder that rejects a size also resets it to 0."""
     with open_file(path, trial=False) as container:
-        return next((_frame_size(each) for each in container.streams.video if each.index == index), (0, 0))
+        return next((_frame_size(stream) for stream in container.streams.video if stream.index == index), (0, 0))
 
 
-def main_stream(container: InputContainer) -> VideoStream | None:
-    """Return the first video stream that is no preview picture, else the first; None if FFmpeg can decode none."""
+def find_main_stream(container: InputContainer) -> VideoStream | None:
+    """Return the first video stream that is not a still image, else the first; None if FFmpeg can decode none."""
     streams = [stream for stream in container.streams.video if stream.codec_context]
     return next((stream for stream in streams if not _is_still(stream)), streams[0] if streams else None)
 
 
-def has_several(container: InputContainer) -> bool:
+def has_several_videos(container: InputContainer) -> bool:
     """Whether a file holds more than one video."""
     return sum(not _is_still(stream) for stream in container.streams.video if stream.codec_context) > 1
 
 
 def _is_still(stream: VideoStream) -> bool:
-    """Whether a stream is one picture, such as a cover or a preview."""
+    """Return whether a stream is a single image, such as cover art or a thumbnail."""
     if stream.disposition & Disposition.attached_pic:
         return True
-    return stream.codec_context.name in _STILL and len(stream.index_entries) == 1
+    return stream.codec_context.name in _STILL_IMAGE_CODECS and len(stream.index_entries) == 1
 
 
-def require_white(stream: VideoStream, what: str) -> None:
-    """Refuse a stream that does not say which value is white: 16-bit files may hold recordings of 10, 12 and more bits.
+def require_known_white_level(stream: VideoStream, subject: str) -> None:
+    """Reject a stream of 16 or more bits per channel. It may hold 10- or 12-bit data, so its white level is unknown.
 
     Raises:
-        DataError: its text begins with ``what``.
+        DataError: its text begins with ``subject``.
     """
-    pixels = stream.codec_context.format
-    if pixels and (bits := max((component.bits for component in pixels.components), default=8)) >= 16:
+    pixel_format = stream.codec_context.format
+    if not pixel_format:
+        return
+    bits = max((component.bits for component in pixel_format.components), default=8)
+    if bits >= 16:
         raise DataError(
-            f"{what} has {bits} bits per channel ({pixels.name}), and does not say which value is black and "
+            f"{subject} has {bits} bits per channel ({pixel_format.name}), and does not say which value is black and "
             "which white. Convert it to 8 bits with the grey window you want."
         )
 
 
 @contextmanager
-def named(path: str) -> Iterator[None]:
+def translate_ffmpeg_errors(path: str) -> Iterator[None]:
     """Turn whatever FFmpeg raises inside into a `DataError` that names the file."""
     try:
         yield
     except (av.error.FFmpegError, OSError) as error:
-        of_damage_too = (errno.EPERM, errno.EIO, errno.ENOMEM)  # the last, if a header states an absurd size
-        is_ambiguous = isinstance(error, av.error.FFmpegError) and error.errno in of_damage_too
+        # FFmpeg also reports damaged data with these codes; ENOMEM if a header states an absurd size.
+        ambiguous_errnos = (errno.EPERM, errno.EIO, errno.ENOMEM)
+        is_ambiguous = isinstance(error, av.error.FFmpegError) and error.errno in ambiguous_errnos
         raise_if_unavailable(DataError() if is_ambiguous else error, f"The {name_file('video', path)}")
         cause = getattr(error, "strerror", "") or str(error)
-        what = f"The {name_file('video', path)} cannot be decoded ({cause})."
+        problem = f"The {name_file('video', path)} cannot be decoded ({cause})."
         if error.errno == errno.EIO:
-            raise TransientError(f"{what} {find_remedy(error)}, as the file may be intact. {remedy(path)}") from error
-        raise DataError(f"{what} {remedy(path)}") from error
+            raise TransientError(
+                f"{problem} {find_remedy(error)}, as the file may be intact. {suggest_repair(path)}"
+            ) from error
+        raise DataError(f"{problem} {suggest_repair(path)}") from error
 
 
 def decode(
@@ -188,23 +202,25 @@ def decode(
     stream: VideoStream,
     path: str,
     packets: Iterable[Packet[VideoStream]] | None = None,
-    first: int | None = None,
+    first_packet_index: int | None = None,
 ) -> Iterator[VideoFrame]:
-    """Decode from the current position on, or the given packets.
+    """Yield the decoded frames from the container's current position on, or those of the given packets.
 
-    With ``first``, packets are numbered from there on, and the ``pts`` of a frame is the number of its packet.
+    With ``first_packet_index``, packets are numbered from that value, and a frame's ``pts`` is the index of its packet.
 
     Raises:
-        DataError: at a frame that is damaged: it and those that follow are guesses.
+        DataError: at the first damaged frame. FFmpeg would conceal the damage in it and the following frames.
     """
-    runs = _NO_ZEROS_IN_STREAMS if container.format.name in STREAMS else _NO_ZEROS
-    zeros = bytes(runs.get(stream.codec_context.name, 0))
-    for number, packet in enumerate(container.demux(stream) if packets is None else packets, first or 0):
-        if first is not None and packet.size:
-            packet.pts = packet.dts = number
+    zero_run_limits = _ZERO_RUN_LIMITS_IN_STREAMS if container.format.name in MPEG_STREAM_FORMATS else _ZERO_RUN_LIMITS
+    zeros = bytes(zero_run_limits.get(stream.codec_context.name, 0))
+    for packet_index, packet in enumerate(
+        container.demux(stream) if packets is None else packets, first_packet_index or 0
+    ):
+        if first_packet_index is not None and packet.size:
+            packet.pts = packet.dts = packet_index
         frames = stream.decode(packet)
         if any(frame.is_corrupt for frame in frames) or (zeros and _has_hole(packet, zeros)):
-            raise DataError(f"The {name_file('video', path)} contains damaged frames. {remedy(path)}")
+            raise DataError(f"The {name_file('video', path)} contains damaged frames. {suggest_repair(path)}")
         yield from frames
 
 
@@ -214,48 +230,50 @@ def _has_hole(packet: Packet[VideoStream], zeros: bytes) -> bool:
     return len(rest) > 4 and rest[0] != 1
 
 
-def check_whole(container: InputContainer, path: str) -> None:
-    """Refuse a file that has a hole or is cut off: FFmpeg would read it as a shorter video.
+def check_container_intact(container: InputContainer, path: str) -> None:
+    """Check that a file has no hole and is not truncated. FFmpeg would silently read it as a shorter video.
 
-    AVI and plain MP4 files count their frames, and are checked against that count when they are listed.
+    AVI and unfragmented MP4 files declare their frame count, which `list_frames` checks instead.
 
     Raises:
         DataError: naming it.
     """
     if container.format.name != "avi":
-        _refuse(state(container, path), path)
+        _raise_if_damaged(inspect_container(container, path), path)
 
 
-def state(container: InputContainer, path: str) -> State:
-    """Return what the structure of an open file shows."""
-    stream = main_stream(container)
-    return state_of(FileVersion.require(path, "video"), container.format.name, stream.id if stream else 0)
+def inspect_container(container: InputContainer, path: str) -> Integrity:
+    """Return whether the block structure of an open file is intact, see `medvid.media.damage`."""
+    stream = find_main_stream(container)
+    return check_integrity(FileVersion.require(path, "video"), container.format.name, stream.id if stream else 0)
 
 
-def _refuse(found: State, path: str) -> None:
-    if found is State.TRUNCATED:
-        raise DataError(f"The {name_file('video', path)} has no end: it is truncated. {remedy(path)}")
-    if found is State.HOLE:
+def _raise_if_damaged(condition: Integrity, path: str) -> None:
+    if condition is Integrity.TRUNCATED:
+        raise DataError(f"The {name_file('video', path)} has no end: it is truncated. {suggest_repair(path)}")
+    if condition is Integrity.HOLE:
         raise DataError(
             f"The {name_file('video', path)} is damaged: a part of it is missing or overwritten, so that frames would "
-            f"be lost and later ones get wrong numbers. {remedy(path)}"
+            f"be lost and later ones get wrong numbers. {suggest_repair(path)}"
         )
 
 
 @dataclass(frozen=True)
 class Listing:
-    """The frames of a video, in presentation order.
+    """An index of a video's frames, in presentation order.
+
+    Frames are located by their timestamps or, if the index was built by decoding, by the indices of their packets.
 
     Attributes:
-        frames: their number.
-        stamps: the time stamp of each; empty if frames cannot be found by them.
-        keyframes: numbers of the frames at which decoding can start.
-        clock: the time stamps as they are stored, even if some are `UNKNOWN` or do not rise.
+        frames: the number of frames.
+        stamps: the timestamp of each frame; empty if frames cannot be located by them.
+        keyframes: indices of the frames at which decoding can start.
+        clock: the timestamps as they are stored, even if some are `UNKNOWN` or do not increase.
         size: height and width as stored, according to the header or the first frame.
-        packets: if the video was decoded, the number of each frame's packet, by which it is found instead.
-        entries: with ``packets``, three numbers for each keyframe: the position of the block in which its packet
-            begins, and the packet's checksum and time stamp.
-        reordered: for H.264 in MP4 and MOV, which needs no trial decoding, by how many frames the decoder lags.
+        packets: the index of each frame's packet; empty unless the video was decoded.
+        entries: with ``packets``, three numbers for each keyframe: the byte offset of the block in which its packet
+            begins, and the packet's checksum and timestamp.
+        reordered: the decoder's reorder depth, for H.264 in MP4 and MOV. It saves the trial decoding on opening.
     """
 
     frames: int
@@ -268,35 +286,35 @@ class Listing:
     reordered: int | None = None
 
 
-class _Packet(NamedTuple):
-    """What a packet says about its frame; a stamp of `UNKNOWN` precedes all others."""
+class _PacketInfo(NamedTuple):
+    """A packet's timestamp, flags and size in bytes. A timestamp of `UNKNOWN` sorts before all others."""
 
     stamp: int
     is_keyframe: bool
-    hidden: bool = False
+    is_hidden: bool = False
     size: int = 0
 
     @classmethod
-    def of(cls, packet: Packet[VideoStream]) -> _Packet:
+    def from_packet(cls, packet: Packet[VideoStream]) -> _PacketInfo:
         stamp = UNKNOWN if packet.pts is None else packet.pts
         return cls(stamp, packet.is_keyframe, packet.is_discard, packet.size)
 
 
 def _is_indexed(container: InputContainer, stream: VideoStream) -> bool:
     """Whether frames can be listed and reached without decoding all."""
-    return container.format.name.startswith(_INDEXED) and stream.codec_context.name not in _HIDDEN_FRAMES
+    return container.format.name.startswith(_INDEXED_FORMATS) and stream.codec_context.name not in _HIDDEN_FRAME_CODECS
 
 
-def is_guessed(container: InputContainer, stream: VideoStream) -> bool:
-    """Whether time stamps are guesses, which do not even tell the order of frames if there are B-frames."""
-    return container.format.name == "avi" and stream.codec_context.name in _GUESSED
+def has_guessed_timestamps(container: InputContainer, stream: VideoStream) -> bool:
+    """Return whether FFmpeg guesses the timestamps. With B-frames, they do not even give the order of the frames."""
+    return container.format.name == "avi" and stream.codec_context.name in _GUESSED_TIMESTAMP_CODECS
 
 
-def declared_frames(container: InputContainer, stream: VideoStream) -> int:
-    """Return the number of frames the header declares, 0 if it does not say; some may show no picture."""
+def count_declared_frames(container: InputContainer, stream: VideoStream) -> int:
+    """Return the frame count in the header; 0 if there is none. Some of these frames may never be displayed."""
     if container.format.name.startswith("mov,mp4") and stream.frames:
         return sum(not entry.is_discard for entry in stream.index_entries)  # an edit list may cut frames away
-    return 0 if stream.frames == _PIPED else stream.frames
+    return 0 if stream.frames == _PIPED_AVI_FRAME_COUNT else stream.frames
 
 
 def count_frames(container: InputContainer, stream: VideoStream, file: FileVersion) -> int:
@@ -305,13 +323,14 @@ def count_frames(container: InputContainer, stream: VideoStream, file: FileVersi
     Raises:
         DataError: the file is damaged or truncated.
     """
-    declared = declared_frames(container, stream)
-    counted = declared and _is_indexed(container, stream) and container.format.name != "gif"
-    whole = counted and _all_shown(container, stream) and not _holds_fields(stream, file)
-    return declared if whole else list_frames(file).frames
+    declared = count_declared_frames(container, stream)
+    has_frame_count = declared and _is_indexed(container, stream) and container.format.name != "gif"
+    if has_frame_count and _are_all_frames_shown(container, stream) and not _holds_fields(stream, file):
+        return declared
+    return list_frames(file).frames
 
 
-def clock_of(container: InputContainer, stream: VideoStream, file: FileVersion, frames: int) -> Sequence[int]:
+def read_timestamps(container: InputContainer, stream: VideoStream, file: FileVersion, frames: int) -> Sequence[int]:
     """Return the time stamps of all frames. Of an AVI file, or a truncated one, only those of the index are known."""
     entries = stream.index_entries
     if len(entries) == frames and (container.format.name == "avi" or entries[frames - 1].pos >= file.size):
@@ -319,38 +338,41 @@ def clock_of(container: InputContainer, stream: VideoStream, file: FileVersion, 
     return list_frames(file).clock
 
 
-def _all_shown(container: InputContainer, stream: VideoStream) -> bool:
-    """Whether each declared frame shows a picture: none was dropped in recording, or lost its reference in trimming."""
+def _are_all_frames_shown(container: InputContainer, stream: VideoStream) -> bool:
+    """Return whether every declared frame decodes: none was dropped in recording, or lost its reference in trimming."""
     if container.format.name == "avi" and len(stream.index_entries) < stream.frames:
         return False
     if _has_placeholders(stream, (entry.size for entry in stream.index_entries)):
         return False
-    return not _is_trimmed(stream, map(_Packet.of, container.demux(stream)))
+    return not _is_trimmed(stream, map(_PacketInfo.from_packet, container.demux(stream)))
 
 
-def _is_trimmed(stream: VideoStream, packets: Iterator[_Packet]) -> bool:
-    """Whether what the first frames refer to may have been cut away.
+def _is_trimmed(stream: VideoStream, packets: Iterator[_PacketInfo]) -> bool:
+    """Return whether trimming may have removed the reference frames of the video's first frames.
 
-    So it may if they precede the keyframe, or follow it by less than a frame, where FFmpeg moves some when trimming. On
-    discs, most frames have no time stamp: those copied from there may seem to follow by a whole frame.
+    That is suspected if frames precede the first keyframe, or follow it by less than a frame interval, which is where
+    FFmpeg moves some when trimming. In MPEG-1/2 copied from discs, most frames have no timestamp, and such frames may
+    appear to follow the keyframe by a whole interval.
     """
-    first = next(packets, _Packet(0, is_keyframe=True))
-    frame = 1 / (stream.average_rate * stream.time_base) if stream.average_rate and stream.time_base else 0
-    reach = (1.5 if stream.codec_context.name in _ON_DISCS else 0.5) * frame
-    early = itertools.takewhile(lambda packet: packet.size and packet.stamp < first.stamp + reach, packets)
-    return not first.is_keyframe or any(not packet.hidden and not packet.is_keyframe for packet in early)
+    first = next(packets, _PacketInfo(0, is_keyframe=True))
+    frame_ticks = 1 / (stream.average_rate * stream.time_base) if stream.average_rate and stream.time_base else 0
+    margin_ticks = (1.5 if stream.codec_context.name in _DISC_CODECS else 0.5) * frame_ticks
+    early_packets = itertools.takewhile(
+        lambda packet: packet.size and packet.stamp < first.stamp + margin_ticks, packets
+    )
+    return not first.is_keyframe or any(not packet.is_hidden and not packet.is_keyframe for packet in early_packets)
 
 
 def _has_placeholders(stream: VideoStream, sizes: Iterable[int]) -> bool:
     """Whether some packets of these sizes may stand for dropped frames."""
-    return stream.codec_context.name == "mpeg4" and any(size <= _PLACEHOLDER for size in sizes)
+    return stream.codec_context.name == "mpeg4" and any(size <= _MAX_PLACEHOLDER_BYTES for size in sizes)
 
 
-def frame_rate(stream: VideoStream, file: FileVersion) -> float | None:
-    """Return the frames per second that the header declares, None if it does not say; measured if it counts fields."""
+def read_frame_rate(stream: VideoStream, file: FileVersion) -> float | None:
+    """Return the frame rate in the header, or None. If the header counts interlaced fields, the rate is measured."""
     if _holds_fields(stream, file) and len(stamps := list_frames(file).stamps) > 1 and stream.time_base:
         return (len(stamps) - 1) / float((stamps[-1] - stamps[0]) * stream.time_base)
-    rate = stream.guessed_rate if stream.container.format.name in BARE else stream.average_rate
+    rate = stream.guessed_rate if stream.container.format.name in ELEMENTARY_FORMATS else stream.average_rate
     return float(rate) if rate else None
 
 
@@ -358,131 +380,154 @@ def frame_rate(stream: VideoStream, file: FileVersion) -> float | None:
 def list_frames(file: FileVersion) -> Listing:
     """List the frames of a file.
 
-    Each packet is a frame, except where there is no index or some may show no picture: then the video is decoded once.
+    Normally each packet is one frame. If the container has no index, or some packets may yield no frame, the video is
+    decoded once instead.
 
     Raises:
         DataError: if the file is damaged, or fewer frames are present than the header declares.
     """
-    with opened(file.path) as (container, stream):
-        check_whole(container, file.path)
-        declared = declared_frames(container, stream)
-        shape = _frame_size(stream)
-        if container.format.name == "avi" and _is_whole(file.path):
+    with open_video(file.path) as (container, stream):
+        check_container_intact(container, file.path)
+        declared = count_declared_frames(container, stream)
+        frame_size = _frame_size(stream)
+        if container.format.name == "avi" and _is_riff_complete(file.path):
             declared = min(declared, len(stream.index_entries))  # without frames that were dropped in recording
-        unordered = is_guessed(container, stream) and stream.codec_context.has_b_frames
-        packets = _packets(container, stream, file.path)
-        frames = sorted(packet for packet in packets if not packet.hidden)
-        if len(frames) < declared and container.format.name.startswith(_INDEXED):
-            raise too_short(file.path, declared, len(frames))
+        is_order_unknown = has_guessed_timestamps(container, stream) and stream.codec_context.has_b_frames
+        packets = _list_packets(container, stream, file.path)
+        frames = sorted(packet for packet in packets if not packet.is_hidden)
+        if len(frames) < declared and container.format.name.startswith(_INDEXED_FORMATS):
+            raise make_truncation_error(file.path, declared, len(frames))
         if container.format.name == "avi" and len(frames) < stream.frames:
-            _refuse(state(container, file.path), file.path)
-        uncertain = (
+            _raise_if_damaged(inspect_container(container, file.path), file.path)
+        needs_decoding = (
             not _is_indexed(container, stream)
             or _has_placeholders(stream, (packet.size for packet in packets))
             or _is_trimmed(stream, iter(packets))
             or _holds_fields(stream, file)
         )
-        seeks = container.format.name not in _LAYERED
-        plain = container.format.name.startswith("mov,mp4") and stream.codec_context.name == "h264"
-        reordered = stream.codec_context.reorder_depth if plain and len(container.streams.video) == 1 else None
-    if uncertain:
-        return list_decoded(file)
+        is_seekable = container.format.name not in _LAYERED_FORMATS
+        is_h264_mp4 = container.format.name.startswith("mov,mp4") and stream.codec_context.name == "h264"
+        reordered = stream.codec_context.reorder_depth if is_h264_mp4 and len(container.streams.video) == 1 else None
+    if needs_decoding:
+        return list_frames_by_decoding(file)
     clock = array("q", (frame.stamp for frame in frames))
-    keyframes = array("q", (n for n, frame in enumerate(frames) if frame.is_keyframe and seeks))
-    return Listing(len(frames), () if unordered else _usable(clock), keyframes, clock, shape, reordered=reordered)
+    keyframes = array("q", (index for index, frame in enumerate(frames) if frame.is_keyframe and is_seekable))
+    return Listing(
+        len(frames),
+        () if is_order_unknown else _keep_if_increasing(clock),
+        keyframes,
+        clock,
+        frame_size,
+        reordered=reordered,
+    )
 
 
-def _packets(container: InputContainer, stream: VideoStream, path: str) -> list[_Packet]:
-    """Describe the packets of a file just opened. If its index agrees with the first ones, no others are read."""
-    entries, size, delays = list(stream.index_entries), os.path.getsize(path), None
-    if 0 < stream.frames == len({entry.pos for entry in entries if entry.pos + entry.size <= size}) == len(entries):
+def _list_packets(container: InputContainer, stream: VideoStream, path: str) -> list[_PacketInfo]:
+    """Describe the packets of a file just opened. If its index agrees with the first packets, no others are read."""
+    entries = list(stream.index_entries)
+    file_size = os.path.getsize(path)
+    offsets_in_file = {entry.pos for entry in entries if entry.pos + entry.size <= file_size}
+    is_index_complete = 0 < stream.frames == len(offsets_in_file) == len(entries)
+    delays = None  # from decoding time to presentation time, for each frame
+    if is_index_complete:
         if container.format.name.startswith("mov,mp4"):
-            delays = mp4.delays(path, stream.id, len(entries))
+            delays = mp4.read_composition_offsets(path, stream.id, len(entries))
         elif container.format.name == "avi" and not stream.codec_context.has_b_frames:
-            delays = [0] * len(entries) if state(container, path) is State.WHOLE else None
-    indexed = [
-        _Packet(entry.timestamp + delay, entry.is_keyframe, entry.is_discard, entry.size)
+            delays = [0] * len(entries) if inspect_container(container, path) is Integrity.WHOLE else None
+    from_index = [
+        _PacketInfo(entry.timestamp + delay, entry.is_keyframe, entry.is_discard, entry.size)
         for entry, delay in zip(entries, delays or (), strict=False)
     ]
-    read = (packet for packet in map(_Packet.of, _limited(container, stream, path)) if packet.size)
-    first = list(itertools.islice(read, _COMPARED))
-    if first and indexed:
-        shift = first[0].stamp - indexed[0].stamp
-        indexed = [_Packet(packet.stamp + shift, *packet[1:]) for packet in indexed if packet.size]
-    return indexed if indexed[:_COMPARED] == first else [*first, *read]
+    demuxed = (
+        packet for packet in map(_PacketInfo.from_packet, _demux_with_limit(container, stream, path)) if packet.size
+    )
+    first_demuxed = list(itertools.islice(demuxed, _NUM_VERIFIED_PACKETS))
+    if first_demuxed and from_index:
+        shift = first_demuxed[0].stamp - from_index[0].stamp
+        from_index = [_PacketInfo(packet.stamp + shift, *packet[1:]) for packet in from_index if packet.size]
+    return from_index if from_index[:_NUM_VERIFIED_PACKETS] == first_demuxed else [*first_demuxed, *demuxed]
 
 
 @functools.lru_cache(maxsize=4096)
-def list_decoded(file: FileVersion) -> Listing:
-    """List the frames that the decoder shows, in its order, with the packets that they come from.
+def list_frames_by_decoding(file: FileVersion) -> Listing:
+    """Build the index of a file by decoding all of it, and record the packet that each frame comes from.
 
     Raises:
         DataError: if the file is damaged.
     """
-    stamps, shown, keyframes, entries = (array("q") for _ in range(4))
-    starts: dict[int, tuple[int, int, int]] = {}
+    stamps = array("q")  # of each packet
+    frame_packets = array("q")  # the packet index of each frame
+    keyframes = array("q")
+    entries = array("q")
+    seek_entries: dict[int, tuple[int, int, int]] = {}  # a keyframe's packet index → offset, checksum, timestamp
 
-    def noted(packets: Iterator[Packet[VideoStream]]) -> Iterator[Packet[VideoStream]]:
-        position, seen = -1, set[int]()
+    def record_packets(packets: Iterator[Packet[VideoStream]]) -> Iterator[Packet[VideoStream]]:
+        position = -1
+        checksums_in_block = set[int]()
         for packet in packets:
             stamp = UNKNOWN if packet.pts is None else packet.pts
             if packet.pos is not None and packet.pos > position:
-                position, seen = packet.pos, set()
-            if packet.is_keyframe and (checksum := zlib.crc32(bytes(packet))) not in seen:
-                seen.add(checksum)
-                starts[len(stamps)] = position, checksum, stamp if packet.dts is None else packet.dts
+                position = packet.pos
+                checksums_in_block = set()
+            if packet.is_keyframe and (checksum := zlib.crc32(bytes(packet))) not in checksums_in_block:
+                checksums_in_block.add(checksum)
+                seek_entries[len(stamps)] = position, checksum, stamp if packet.dts is None else packet.dts
             stamps.append(stamp)
             yield packet
 
-    with opened(file.path) as (container, stream):
-        shape = _frame_size(stream)
-        seeks = container.format.name not in _LAYERED
-        for frame in decode(container, stream, file.path, noted(_limited(container, stream, file.path)), 0):
-            shape = shape if shown else (frame.height, frame.width)
-            packet = -1 if frame.pts is None else frame.pts
-            if frame.key_frame and packet in starts and seeks:
-                keyframes.append(len(shown))
-                entries.extend(starts.pop(packet))
-            shown.append(packet)
-    clock = array("q", (stamps[packet] if 0 <= packet < len(stamps) else UNKNOWN for packet in shown))
-    return Listing(len(shown), _usable(clock), keyframes, clock, shape, shown, entries)
+    with open_video(file.path) as (container, stream):
+        frame_size = _frame_size(stream)
+        is_seekable = container.format.name not in _LAYERED_FORMATS
+        packets = record_packets(_demux_with_limit(container, stream, file.path))
+        for frame in decode(container, stream, file.path, packets, first_packet_index=0):
+            if not frame_packets:
+                frame_size = (frame.height, frame.width)
+            packet_index = -1 if frame.pts is None else frame.pts
+            if frame.key_frame and packet_index in seek_entries and is_seekable:
+                keyframes.append(len(frame_packets))
+                entries.extend(seek_entries.pop(packet_index))
+            frame_packets.append(packet_index)
+    clock = array("q", (stamps[index] if 0 <= index < len(stamps) else UNKNOWN for index in frame_packets))
+    return Listing(len(frame_packets), _keep_if_increasing(clock), keyframes, clock, frame_size, frame_packets, entries)
 
 
-def _limited(container: InputContainer, stream: VideoStream, path: str) -> Iterator[Packet[VideoStream]]:
+def _demux_with_limit(container: InputContainer, stream: VideoStream, path: str) -> Iterator[Packet[VideoStream]]:
     """Yield the packets of a stream; raise `DataError` once they are too many."""
-    for number, packet in enumerate(container.demux(stream)):
-        if number > limits.FRAMES:  # the last packet is empty
-            check_limits(f"The {name_file('video', path)}", 0, 0, number)
+    for packet_index, packet in enumerate(container.demux(stream)):
+        if packet_index > limits.FRAMES:  # the last packet is empty
+            check_limits(f"The {name_file('video', path)}", 0, 0, packet_index)
         yield packet
 
 
-def _usable(stamps: Sequence[int]) -> Sequence[int]:
-    """Return time stamps if all are known and they rise, else none."""
+def _keep_if_increasing(stamps: Sequence[int]) -> Sequence[int]:
+    """Return the timestamps if all are known and strictly increasing; else an empty sequence."""
     return stamps if UNKNOWN not in stamps and all(a < b for a, b in itertools.pairwise(stamps)) else ()
 
 
 def _holds_fields(stream: VideoStream, file: FileVersion) -> bool:
     """Whether each packet is one of the two fields of a frame, as in copies of H.264 from interlaced camcorders."""
-    context, counted = stream.codec_context, stream.container.format.name.startswith("mov,mp4")
-    too_slow = counted and 0 < (stream.average_rate or 0) < _FIELD_RATE  # the label alone may be wrong
-    return context.name == "h264" and not (too_slow and context.field_order == _PROGRESSIVE) and _two_make_one(file)
+    context = stream.codec_context
+    is_mp4 = stream.container.format.name.startswith("mov,mp4")
+    is_below_field_rate = is_mp4 and 0 < (stream.average_rate or 0) < _MIN_FIELD_RATE
+    is_progressive = is_below_field_rate and context.field_order == _PROGRESSIVE  # the flag alone may be wrong
+    return context.name == "h264" and not is_progressive and _starts_with_field_pair(file)
 
 
 @functools.lru_cache(maxsize=4096)
-def _two_make_one(file: FileVersion) -> bool:
+def _starts_with_field_pair(file: FileVersion) -> bool:
     """Whether the first two packets are one interlaced frame."""
-    with opened(file.path) as (container, stream):
+    with open_video(file.path) as (container, stream):
         stream.codec_context.thread_type = "NONE"
         packets = list(itertools.islice(container.demux(stream), 2))
         try:
             frames = [frame for packet in (*packets, None) for frame in stream.codec_context.decode(packet)]
-        except av.error.FFmpegError:  # told when these frames are read
+        except av.error.FFmpegError:  # reported later, when these frames are read
             return False
     return len(packets) == 2 and len(frames) == 1 and frames[0].interlaced_frame
 
 
-def _is_whole(path: str) -> bool:
-    """Whether an AVI file is as long as its RIFF chunks say."""
+def _is_riff_complete(path: str) -> bool:
+    """Return whether an AVI file is as long as its RIFF chunks declare."""
     with open(path, "rb") as file:
         while file.read(4) == b"RIFF":
             length = int.from_bytes(file.read(4), "little")
@@ -492,9 +537,9 @@ def _is_whole(path: str) -> bool:
         return file.tell() <= os.path.getsize(path) + 1
 
 
-def too_short(path: str, declared: int, found: int) -> DataError:
-    """The error for a file that has lost frames."""
+def make_truncation_error(path: str, declared: int, actual: int) -> DataError:
+    """Return the error for a file that has fewer frames than it declares."""
     return DataError(
-        f"The {name_file('video', path)} declares {declared} frames but holds {found}: it is truncated or damaged. "
-        f"{remedy(path)}"
+        f"The {name_file('video', path)} declares {declared} frames but holds {actual}: it is truncated or damaged. "
+        f"{suggest_repair(path)}"
     )

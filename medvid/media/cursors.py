@@ -1,8 +1,8 @@
-"""Reach the frames of a video file by their numbers, at a cost that is linear in what is read.
+"""Random access to the frames of a video file by index, at a cost that is linear in the number of frames read.
 
-A `Cursor` is an open decoder that only moves forward. Each thread keeps a few: consecutive windows continue where the
-last one ended, also if a video and its mask video alternate, rather than decode again from a keyframe, which may be the
-first frame of the file. No two threads use a cursor at once, so any number of them may read.
+A `Cursor` is an open decoder that only moves forward. Each thread caches a few, so that a read continues where the last
+one ended, even if a video and its mask video are read alternately. Otherwise every window would be decoded again from a
+keyframe, which may be the file's first frame. No two threads use the same cursor, so any number of them may read.
 """
 
 import bisect
@@ -21,72 +21,86 @@ from av.packet import Packet
 from av.video.frame import VideoFrame
 from av.video.stream import VideoStream
 
-from medvid.media.containers import STREAMS, decode, list_decoded, list_frames, open_file, stream_of, too_short
+from medvid.media.containers import (
+    MPEG_STREAM_FORMATS,
+    decode,
+    list_frames,
+    list_frames_by_decoding,
+    make_truncation_error,
+    open_file,
+    stream_of,
+)
 from medvid.media.files import FileVersion
-from medvid.media.held import count_bytes
+from medvid.media.held import count_frame_bytes
 from medvid.media.timing import UNKNOWN
 from medvid_core.errors import DataError
 
-_SEEK_GAP = 8
+_MAX_FRAMES_WITHOUT_SEEK = 8
 """Up to this many frames are decoded and discarded rather than seeking, which restarts the decoding threads."""
 
-_CHECKED = 8
-"""This many frames before a wanted one are all decoded: their order shows whether the time stamps can be trusted."""
+_NUM_VERIFIED_FRAMES = 8
+"""No frame is skipped among this many before a requested one: their order shows whether timestamps can be trusted."""
 
-CURSORS, FILES, PIXELS = 4, 2, 2**25
-"""Most cursors that a thread keeps; most files that they read; and most pixels of one frame of each, together."""
+MAX_CURSORS = 4
+"""Cursors that a thread keeps open."""
+MAX_FILES = 2
+"""Different files among them."""
+MAX_PIXELS = 2**25
+"""Sum of their frame sizes."""
 
-RECENT_BYTES = 2**26
-"""Most memory for the last frames of a cursor, once windows have been seen to overlap."""
+MAX_RECENT_BYTES = 2**26
+"""Memory for a cursor's most recent frames, which it keeps once consecutive reads have overlapped."""
 
 
-class _LostError(Exception):
-    """The decoder does not show the frames of the listing."""
+class _FrameMismatchError(Exception):
+    """The decoder's output does not match the frame index."""
 
 
 class Cursor:
-    """A video that is being decoded. Its file is closed as soon as the last frame is reached.
+    """An open decoder at some position in a video. Its file is closed as soon as the last frame is reached.
 
     Attributes:
-        file: its signature.
-        listing: of its frames.
-        following: number of the frame that the decoder shows next.
-        recent: the frames just before that one: one, or twice as many as the ``overlap`` of the windows that are read.
+        file: the path and version of the file.
+        listing: the index of its frames.
+        next_index: the index of the frame that the decoder outputs next.
+        recent: the frames just before that one: one, or twice the ``overlap`` between consecutive reads.
     """
 
     def __init__(self, file: FileVersion, overlap: int = 0) -> None:
         self.file = file
         self.listing = list_frames(file)
-        self.following = 0
+        self.next_index = 0
         self.recent: deque[VideoFrame] = deque()
         self._overlap = overlap
         self._container: InputContainer | None = None
         self._decoder: Iterator[VideoFrame] = iter(())
-        self._seeks, self._sought = True, False
-        self._shortcuts = True  # opening without a trial, skipping frames, and threads
-        self._needed, self._skippable = UNKNOWN, set[int]()  # time stamps: the first to decode, and those passed over
+        self._may_seek = True
+        self._has_seeked = False
+        self._uses_fast_path = True  # open without trial decoding, skip unneeded frames, and decode with threads
+        self._first_needed_stamp = UNKNOWN
+        self._skippable_stamps = set[int]()
         if not self.listing.stamps and not self.listing.packets:
-            self._list_again()
+            self._reindex_by_decoding()
 
     @property
-    def first(self) -> int:
-        """Number of the earliest frame that it can still give."""
-        return self.following - len(self.recent)
+    def earliest_index(self) -> int:
+        """The index of the earliest frame that this cursor can still return."""
+        return self.next_index - len(self.recent)
 
-    def frame(self, number: int) -> VideoFrame:
-        """Return a frame, from `first` on.
+    def frame(self, index: int) -> VideoFrame:
+        """Return the frame at an index, which must be at least `Cursor.earliest_index`.
 
         Raises:
             DataError: the video is damaged.
         """
-        while number >= self.following:
+        while index >= self.next_index:
             try:
-                self._advance(number)
-            except (_LostError, DataError, av.error.FFmpegError) as error:
-                self._start_again(error)
-        if self.following == self.listing.frames:
+                self._advance(index)
+            except (_FrameMismatchError, DataError, av.error.FFmpegError) as error:
+                self._restart_with_fallback(error)
+        if self.next_index == self.listing.frames:
             self.close()
-        return self.recent[number - self.following]
+        return self.recent[index - self.next_index]
 
     def close(self) -> None:
         """Close the file."""
@@ -95,130 +109,148 @@ class Cursor:
             self._container.close()
             self._container = None
 
-    def _start_again(self, error: Exception) -> None:
-        """Go back to the start with a slower and surer way to find frames; raise the error if there is none.
+    def _restart_with_fallback(self, error: Exception) -> None:
+        """Rewind, and switch to a slower but safer way to locate frames. Raise the error if none is left.
 
-        Some files hold time stamps in another order than their frames, and in some a keyframe is no place to start.
+        The fallbacks are, in order: disable the fast path, index by decoding, and stop seeking. They are needed because
+        some files have timestamps in another order than their frames, and in some, decoding cannot start at a keyframe.
         """
         self.close()
-        if self._shortcuts and not self.listing.packets:
-            self._shortcuts = False
-        elif isinstance(error, _LostError) and not self.listing.packets:
-            self._list_again()
-        elif self.listing.packets and self._sought:
-            self._seeks = False
-        elif isinstance(error, _LostError):
-            raise too_short(self.file.path, self.listing.frames, self.following) from None
+        if self._uses_fast_path and not self.listing.packets:
+            self._uses_fast_path = False
+        elif isinstance(error, _FrameMismatchError) and not self.listing.packets:
+            self._reindex_by_decoding()
+        elif self.listing.packets and self._has_seeked:
+            self._may_seek = False
+        elif isinstance(error, _FrameMismatchError):
+            raise make_truncation_error(self.file.path, self.listing.frames, self.next_index) from None
         else:
             raise error
-        self.following, self._sought = 0, False
+        self.next_index = 0
+        self._has_seeked = False
         self.recent.clear()
 
-    def _list_again(self) -> None:
+    def _reindex_by_decoding(self) -> None:
         """List the frames by decoding them. If the decoder loses some, no frame number can be trusted."""
-        decoded = list_decoded(self.file)
+        decoded = list_frames_by_decoding(self.file)
         if decoded.frames < self.listing.frames:
-            raise too_short(self.file.path, self.listing.frames, decoded.frames)
+            raise make_truncation_error(self.file.path, self.listing.frames, decoded.frames)
         self.listing = decoded
 
-    def _advance(self, number: int) -> None:
-        """Decode up to a frame, from the keyframe before it if that saves work; every frame must be the listed one."""
-        listing, container = self.listing, self._container or self._open()
-        place = bisect.bisect_right(listing.keyframes, number) - 1
-        arriving = self._seeks and place >= 0 and listing.keyframes[place] - self.following > _SEEK_GAP
-        if arriving:
-            self._seek(container, place)
-        marks = listing.packets or listing.stamps
-        self._needed = marks[number - _CHECKED] if number - _CHECKED > self.following else UNKNOWN
-        self._skippable.clear()
+    def _advance(self, index: int) -> None:
+        """Decode up to a frame, seeking to the preceding keyframe if that saves work. Verify each decoded frame."""
+        listing = self.listing
+        container = self._container or self._open()
+        keyframe_position = bisect.bisect_right(listing.keyframes, index) - 1
+        is_after_seek = (
+            self._may_seek
+            and keyframe_position >= 0
+            and listing.keyframes[keyframe_position] - self.next_index > _MAX_FRAMES_WITHOUT_SEEK
+        )
+        if is_after_seek:
+            self._seek(container, keyframe_position)
+        frame_ids = listing.packets or listing.stamps  # the ``pts`` that each decoded frame must have
+        self._first_needed_stamp = (
+            frame_ids[index - _NUM_VERIFIED_FRAMES] if index - _NUM_VERIFIED_FRAMES > self.next_index else UNKNOWN
+        )
+        self._skippable_stamps.clear()
         for frame in self._decoder:
-            while marks[self.following] in self._skippable and marks[self.following] < (frame.pts or 0):
-                self.following += 1
+            # Step over the frames that the decoder was allowed to skip.
+            while frame_ids[self.next_index] in self._skippable_stamps and frame_ids[self.next_index] < (
+                frame.pts or 0
+            ):
+                self.next_index += 1
                 self.recent.clear()
-            mark, expected = -1 if frame.pts is None and listing.packets else frame.pts, marks[self.following]
-            if mark == expected:
-                arriving = False
-                self._keep(frame)
-                if self.following > number:
+            frame_id = -1 if frame.pts is None and listing.packets else frame.pts
+            expected_id = frame_ids[self.next_index]
+            if frame_id == expected_id:
+                is_after_seek = False
+                self._append_frame(frame)
+                if self.next_index > index:
                     return
             elif listing.packets:
-                if not arriving or mark not in marks[max(0, self.following - 32) : self.following]:
+                # Right after a seek, the decoder may first output a few frames that precede the keyframe.
+                if not is_after_seek or frame_id not in frame_ids[max(0, self.next_index - 32) : self.next_index]:
                     break
-            elif mark is None or mark > expected:  # else it precedes the keyframe, and its reference was not decoded
+            elif frame_id is None or frame_id > expected_id:  # an earlier frame precedes the keyframe, and is ignored
                 break
-        raise _LostError
+        raise _FrameMismatchError
 
     def _open(self) -> InputContainer:
         """Open the file, to decode from its start."""
         path = self.file.path
-        reordered = self.listing.reordered if self._shortcuts else None
+        reordered = self.listing.reordered if self._uses_fast_path else None
         container = self._container = open_file(path, trial=reordered is None)
         self._stream = stream_of(container, path)
         if reordered is not None:
             self._stream.codec_context.reorder_depth = reordered
-        if not self._shortcuts and not self.listing.packets:
-            self._stream.codec_context.thread_count = (
-                1  # several read ahead, and would find damage after the wanted frames
-            )
+        if not self._uses_fast_path and not self.listing.packets:
+            # Several threads would decode ahead, and fail on damage that lies after the requested frames.
+            self._stream.codec_context.thread_count = 1
         self._decode(container, container.demux(self._stream), 0)
         return container
 
-    def _keep(self, frame: VideoFrame) -> None:
-        self.following += 1
+    def _append_frame(self, frame: VideoFrame) -> None:
+        self.next_index += 1
         self.recent.append(frame)
-        room = RECENT_BYTES // count_bytes(frame) if self._overlap else 0
-        most = min(2 * self._overlap, room) if 0 < self._overlap <= room else 1  # a part of the overlap would not help
-        while len(self.recent) > most:
+        capacity = MAX_RECENT_BYTES // count_frame_bytes(frame) if self._overlap else 0
+        # Keeping less than the whole overlap would not save any decoding.
+        max_recent = min(2 * self._overlap, capacity) if 0 < self._overlap <= capacity else 1
+        while len(self.recent) > max_recent:
             self.recent.popleft()
 
-    def _seek(self, container: InputContainer, place: int) -> None:
-        """Continue at one of the listing's keyframes."""
-        listing, self._sought = self.listing, True
-        self.following = listing.keyframes[place]
+    def _seek(self, container: InputContainer, keyframe_position: int) -> None:
+        """Seek to the keyframe ``listing.keyframes[keyframe_position]``."""
+        listing = self.listing
+        self._has_seeked = True
+        self.next_index = listing.keyframes[keyframe_position]
         self.recent.clear()
         if not listing.packets:
-            container.seek(listing.stamps[self.following], stream=self._stream)
+            container.seek(listing.stamps[self.next_index], stream=self._stream)
             self._decode(container, container.demux(self._stream), 0)
             return
-        position, checksum, stamp = listing.entries[3 * place : 3 * place + 3]
-        if container.format.name in STREAMS:
+        position, checksum, stamp = listing.entries[3 * keyframe_position : 3 * keyframe_position + 3]
+        if container.format.name in MPEG_STREAM_FORMATS:
             container.seek(position, unsupported_byte_offset=True)
         else:
             container.seek(stamp, stream=self._stream)
         packets = container.demux(self._stream)
         for packet in packets:
             if packet.pos in (position, None) and zlib.crc32(bytes(packet)) == checksum:
-                self._decode(container, itertools.chain([packet], packets), listing.packets[self.following])
+                self._decode(container, itertools.chain([packet], packets), listing.packets[self.next_index])
                 return
             if (packet.pos or 0) > position:
                 break
-        raise _LostError
+        raise _FrameMismatchError
 
-    def _decode(self, container: InputContainer, packets: Iterator[Packet[VideoStream]], first: int) -> None:
-        """Decode these packets from now on; if the listing goes by their numbers, ``first`` is that of the first."""
-        if self._shortcuts and not self.listing.packets and self._stream.codec_context.name == "h264":
-            packets = self._skipping(packets)
+    def _decode(
+        self, container: InputContainer, packets: Iterator[Packet[VideoStream]], first_packet_index: int
+    ) -> None:
+        """Start decoding these packets. ``first_packet_index`` matters only if frames are located by packet index."""
+        if self._uses_fast_path and not self.listing.packets and self._stream.codec_context.name == "h264":
+            packets = self._skip_unneeded_frames(packets)
         self._decoder = decode(
-            container, self._stream, self.file.path, packets, first if self.listing.packets else None
+            container, self._stream, self.file.path, packets, first_packet_index if self.listing.packets else None
         )
 
-    def _skipping(self, packets: Iterator[Packet[VideoStream]]) -> Iterator[Packet[VideoStream]]:
+    def _skip_unneeded_frames(self, packets: Iterator[Packet[VideoStream]]) -> Iterator[Packet[VideoStream]]:
         """Let the decoder skip B-frames that are not needed, if no other frame refers to them.
 
         Only H.264 marks these reliably: in HEVC, a higher temporal layer may refer to a frame with that mark.
         """
-        context, latest = self._stream.codec_context, UNKNOWN
+        context = self._stream.codec_context
+        max_stamp = UNKNOWN
         for packet in packets:
-            stamp = latest if packet.pts is None else packet.pts
-            if skippable := stamp < min(latest, self._needed):
-                self._skippable.add(stamp)
+            stamp = max_stamp if packet.pts is None else packet.pts
+            if skippable := stamp < min(max_stamp, self._first_needed_stamp):
+                self._skippable_stamps.add(stamp)
             context.skip_frame = "NONREF" if skippable else "DEFAULT"
-            latest = max(latest, stamp)
+            max_stamp = max(max_stamp, stamp)
             yield packet
 
 
-class _Kept:
-    """The cursors of a thread that are not being read, the one used last at the end."""
+class _IdleCursors:
+    """The cursors of one thread that are not in use, with the most recently used last."""
 
     def __init__(self) -> None:
         self.cursors: list[Cursor] = []
@@ -229,49 +261,54 @@ class _Kept:
             cursor.close()
 
 
-_thread, _threads, _lock = threading.local(), weakref.WeakSet[_Kept](), threading.RLock()
+_thread_state = threading.local()
+_all_idle_cursors = weakref.WeakSet[_IdleCursors]()
+_lock = threading.RLock()
 
 
 @contextmanager
-def cursor_at(file: FileVersion, first: int) -> Iterator[Cursor]:
-    """Lend the cursor that is nearest before a frame, or a new one. It is kept for later, unless reading fails."""
+def borrow_cursor(file: FileVersion, first_frame: int) -> Iterator[Cursor]:
+    """Yield the idle cursor closest before a frame, or a new one. It is cached afterwards, unless reading fails."""
     with _lock:
-        kept: _Kept = vars(_thread).setdefault("kept", _Kept())
-        _threads.add(kept)
-        same = [cursor for cursor in kept.cursors if cursor.file == file]
-        cursor = max((each for each in same if each.first <= first), key=lambda each: each.following, default=None)
+        idle: _IdleCursors = vars(_thread_state).setdefault("kept", _IdleCursors())
+        _all_idle_cursors.add(idle)
+        same_file = [cursor for cursor in idle.cursors if cursor.file == file]
+        usable = (candidate for candidate in same_file if candidate.earliest_index <= first_frame)
+        cursor = max(usable, key=lambda candidate: candidate.next_index, default=None)
         if cursor is not None:
-            kept.cursors.remove(cursor)
-    cursor = cursor or Cursor(file, overlap=min((each.following - first for each in same), default=0))
+            idle.cursors.remove(cursor)
+    if cursor is None:
+        overlap = min((other.next_index - first_frame for other in same_file), default=0)
+        cursor = Cursor(file, overlap)
     with _lock:
-        while kept.cursors and _too_many([*kept.cursors, cursor]):
-            kept.cursors.pop(0).close()
+        while idle.cursors and _exceeds_limits([*idle.cursors, cursor]):
+            idle.cursors.pop(0).close()
     try:
         yield cursor
     except BaseException:
         cursor.close()
         raise
     with _lock:
-        kept.cursors.append(cursor)
+        idle.cursors.append(cursor)
 
 
-def _too_many(cursors: list[Cursor]) -> bool:
+def _exceeds_limits(cursors: list[Cursor]) -> bool:
     pixels = sum(cursor.listing.size[0] * cursor.listing.size[1] for cursor in cursors)
-    return len(cursors) > CURSORS or len({cursor.file for cursor in cursors}) > FILES or pixels > PIXELS
+    return len(cursors) > MAX_CURSORS or len({cursor.file for cursor in cursors}) > MAX_FILES or pixels > MAX_PIXELS
 
 
-def close_all() -> None:
+def close_idle_cursors() -> None:
     """Close the cursors of all threads, except those that are being read."""
     with _lock:
-        for kept in list(_threads):
-            while kept.cursors:
-                kept.cursors.pop().close()
+        for idle in list(_all_idle_cursors):
+            while idle.cursors:
+                idle.cursors.pop().close()
 
 
 def _before_fork() -> None:
-    """A child would share the cursors' file positions, and wait for their decoding threads, which it lacks."""
+    """Close all idle cursors. A child would share their file offsets, and wait for decoder threads that it lacks."""
     _lock.acquire()
-    close_all()
+    close_idle_cursors()
 
 
 if hasattr(os, "register_at_fork"):

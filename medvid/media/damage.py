@@ -1,8 +1,10 @@
-"""Find holes in video files, and missing ends, from the structure of their containers.
+"""Detect missing or overwritten data (holes) and truncation in video files, by walking their container structure.
 
-FFmpeg skips what it cannot parse and goes on, so that later frames get wrong numbers without an error. Gaps in the time
-stamps prove nothing, because recorders drop frames too. But a container is a chain of blocks, each of which says where
-the next one begins: a hole breaks the chain, and a dropped frame does not.
+FFmpeg skips what it cannot parse and goes on, so that later frames silently get wrong indices. Gaps in the timestamps
+prove nothing, because recorders drop frames too. But a container is a chain of blocks, each of which gives the offset
+of the next: a hole breaks the chain, and a dropped frame does not.
+
+There is one checker per container format. Each takes the open file and its size, and cites its specification.
 """
 
 import enum
@@ -18,13 +20,14 @@ import numpy as np
 
 from medvid.media.files import FileVersion
 
-_CHUNK, _SECTOR = 2**20, 512
-_MIRRORED = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
-_NAME = re.compile(rb"[ -~]{4}")
+_CHUNK_BYTES = 2**20
+_SECTOR_BYTES = 512
+_BIT_REVERSED = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
+_FOURCC = re.compile(rb"[ -~]{4}")
 
 
-class State(enum.Enum):
-    """What the structure of a file shows. An unfinished one has no clean end, and never said how long it would be."""
+class Integrity(enum.Enum):
+    """The result of a check. ``UNFINISHED``: the file has no clean end, and its header declares no length."""
 
     WHOLE = enum.auto()
     HOLE = enum.auto()
@@ -33,38 +36,38 @@ class State(enum.Enum):
 
 
 @functools.lru_cache(maxsize=4096)
-def state_of(version: FileVersion, container: str, stream: int) -> State:
+def check_integrity(version: FileVersion, container: str, stream: int) -> Integrity:
     """Follow the blocks of a file, given FFmpeg's name of its container and the id of its video."""
-    walks: dict[str, Callable[[BinaryIO, int], State]] = {
-        "asf": _asf,
-        "avi": _avi,
-        "flv": _flv,
-        "gif": _gif,
-        "matroska": _matroska,
-        "mov": _fragments,
-        "mpeg": _program_stream,
-        "mpegts": functools.partial(_transport_stream, video=stream),
-        "ogg": _ogg,
+    checkers: dict[str, Callable[[BinaryIO, int], Integrity]] = {
+        "asf": _check_asf,
+        "avi": _check_avi,
+        "flv": _check_flv,
+        "gif": _check_gif,
+        "matroska": _check_matroska,
+        "mov": _check_fragmented_mp4,
+        "mpeg": _check_program_stream,
+        "mpegts": functools.partial(_check_transport_stream, video=stream),
+        "ogg": _check_ogg,
     }
-    walk = walks.get(container.partition(",")[0])
-    if walk is None:
-        return State.WHOLE
+    checker = checkers.get(container.partition(",")[0])
+    if checker is None:
+        return Integrity.WHOLE
     with open(version.path, "rb") as file:
         try:
-            return walk(file, version.size)
+            return checker(file, version.size)
         except IndexError, struct.error:  # the file ends inside the header of a block
-            return State.TRUNCATED
+            return Integrity.TRUNCATED
 
 
-def _chunks(file: BinaryIO, start: int, end: int) -> Iterator[bytes]:
+def _read_chunks(file: BinaryIO, start: int, end: int) -> Iterator[bytes]:
     file.seek(start)
-    return (file.read(min(_CHUNK, end - place)) for place in range(start, end, _CHUNK))
+    return (file.read(min(_CHUNK_BYTES, end - offset)) for offset in range(start, end, _CHUNK_BYTES))
 
 
-def _zeros(file: BinaryIO, start: int, end: int) -> int:
+def _count_zeros(file: BinaryIO, start: int, end: int) -> int:
     """Count the zero bytes from a position on."""
     count = 0
-    for chunk in _chunks(file, start, end):
+    for chunk in _read_chunks(file, start, end):
         rest = chunk.lstrip(b"\0")
         count += len(chunk) - len(rest)
         if rest:
@@ -72,57 +75,60 @@ def _zeros(file: BinaryIO, start: int, end: int) -> int:
     return count
 
 
-def _follows(file: BinaryIO, start: int, end: int, pattern: bytes) -> bool:
+def _contains_pattern(file: BinaryIO, start: int, end: int, pattern: bytes) -> bool:
     """Whether a regular expression matches after a position."""
-    before = b""
-    for chunk in _chunks(file, start, end):
-        if re.search(pattern, before + chunk, re.DOTALL):
+    previous_tail = b""
+    for chunk in _read_chunks(file, start, end):
+        if re.search(pattern, previous_tail + chunk, re.DOTALL):
             return True
-        before = chunk[-1024:]
+        previous_tail = chunk[-1024:]
     return False
 
 
-def _broken(file: BinaryIO, place: int, size: int, block: bytes) -> State:
-    """Judge a chain that breaks at a position, given a regular expression for the start of a block.
+def _classify_break(file: BinaryIO, offset: int, size: int, block_pattern: bytes) -> Integrity:
+    """Classify a file whose chain of blocks breaks at an offset. ``block_pattern`` matches the start of a block.
 
-    If no block follows, the rest is padding or a device's own data, unless it is zeros that begin inside the last
-    block. But a rest as large as a sector could also be an end that was overwritten.
+    If another block follows, there is a hole. Otherwise the rest is padding or vendor data, unless it is zeros that
+    begin inside the last block. A rest of a disk sector or more could also be an overwritten end.
     """
-    if size - place < _SECTOR:
-        return State.HOLE if _follows(file, place, size, block) else State.WHOLE
-    start = max(0, place - 4)
-    if _follows(file, place, size, block) or _zeros(file, start, size) == size - start:
-        return State.HOLE
-    return State.UNFINISHED
+    if size - offset < _SECTOR_BYTES:
+        return Integrity.HOLE if _contains_pattern(file, offset, size, block_pattern) else Integrity.WHOLE
+    start = max(0, offset - 4)
+    if _contains_pattern(file, offset, size, block_pattern) or _count_zeros(file, start, size) == size - start:
+        return Integrity.HOLE
+    return Integrity.UNFINISHED
 
 
-def _at(file: BinaryIO, place: int, count: int) -> bytes:
-    file.seek(place)
+def _read_at(file: BinaryIO, offset: int, count: int) -> bytes:
+    file.seek(offset)
     return file.read(count)
 
 
-def _ended(place: int, size: int) -> State:
-    return State.TRUNCATED if place > size else State.WHOLE
+def _classify_end(offset: int, size: int) -> Integrity:
+    return Integrity.TRUNCATED if offset > size else Integrity.WHOLE
 
 
-def _gif(file: BinaryIO, size: int) -> State:
-    """GIF89a, sections 15 to 27."""
+def _check_gif(file: BinaryIO, size: int) -> Integrity:
+    """Walk the extension ("!") and image (",") blocks up to the trailer (";"). GIF89a, sections 15 to 27."""
 
-    def palette(flags: int) -> int:
+    def count_palette_bytes(flags: int) -> int:
         return 6 << (flags & 7) if flags & 0x80 else 0
 
-    place = 13 + palette(_at(file, 10, 1)[0])
-    while (head := _at(file, place, 11))[0] in b"!,":
-        file.seek(place + (2 if head[:1] == b"!" else 11 + palette(head[9])))
+    offset = 13 + count_palette_bytes(_read_at(file, 10, 1)[0])
+    while (head := _read_at(file, offset, 11))[0] in b"!,":
+        file.seek(offset + (2 if head[:1] == b"!" else 11 + count_palette_bytes(head[9])))
         while length := file.read(1)[0]:
             file.seek(length, os.SEEK_CUR)
-        place = file.tell()
-    ends = head.lstrip(b"\0").startswith(b";") and not _follows(file, place, size, b"!\xf9\x04")
-    return State.WHOLE if ends else State.HOLE
+        offset = file.tell()
+    has_trailer = head.lstrip(b"\0").startswith(b";") and not _contains_pattern(file, offset, size, b"!\xf9\x04")
+    return Integrity.WHOLE if has_trailer else Integrity.HOLE
 
 
-_SEGMENT, _CLUSTER, _CHECKSUM = 0x18538067, 0x1F43B675, 0xBF
-_ELEMENTS = frozenset(
+# IDs of Matroska's EBML elements.
+_SEGMENT = 0x18538067
+_CLUSTER = 0x1F43B675
+_CHECKSUM = 0xBF
+_MATROSKA_ELEMENTS = frozenset(
     (
         *(0x1A45DFA3, _SEGMENT, 0xEC, _CHECKSUM),
         *(0x114D9B74, 0x1549A966, 0x1654AE6B, _CLUSTER, 0x1C53BB6B, 0x1941A469, 0x1043A770, 0x1254C367),  # in a segment
@@ -131,196 +137,240 @@ _ELEMENTS = frozenset(
 )
 
 
-def _matroska(file: BinaryIO, size: int) -> State:
-    """RFC 8794, sections 4 to 6 and 11.3, and RFC 9559, section 5.1; the frames are in the clusters of one segment."""
-    place, segment_end, cluster_end = 0, 0, 0  # an end of 0 is unknown
-    while place < (segment_end or size):
-        head = _at(file, place, 12).ljust(17, b"\xff")
-        split = 9 - head[0].bit_length()  # a number has one byte more than there are zeros before its first 1
-        width = 9 - head[split].bit_length()
-        name, unknown = int.from_bytes(head[:split]), (1 << 7 * width) - 1
-        length, start = int.from_bytes(head[split : split + width]) & unknown, place + split + width
-        if name not in _ELEMENTS or width > 8 or start > size:
-            if not segment_end and (place == cluster_end or (place > cluster_end and size - place < _SECTOR)):
-                return State.UNFINISHED if name in _ELEMENTS else _broken(file, place, size, _CLUSTER.to_bytes(4))
-            breaks_off = not segment_end and (start > size or place + _zeros(file, place, size) == size)
-            return State.UNFINISHED if breaks_off else State.HOLE
-        end = 0 if length == unknown or (name == _SEGMENT and not length) else start + length
-        if name == _SEGMENT:
+def _check_matroska(file: BinaryIO, size: int) -> Integrity:
+    """Walk the EBML elements, each an ID and a length of variable width. The frames are in one segment's clusters.
+
+    RFC 8794, sections 4 to 6 and 11.3, and RFC 9559, section 5.1.
+    """
+    offset = segment_end = cluster_end = 0  # an end of 0 is unknown
+    while offset < (segment_end or size):
+        head = _read_at(file, offset, 12).ljust(17, b"\xff")
+        id_width = 9 - head[0].bit_length()  # a number has one byte more than there are zeros before its first 1
+        length_width = 9 - head[id_width].bit_length()
+        element_id = int.from_bytes(head[:id_width])
+        unknown_length = (1 << 7 * length_width) - 1  # all value bits set
+        length = int.from_bytes(head[id_width : id_width + length_width]) & unknown_length
+        start = offset + id_width + length_width
+        if element_id not in _MATROSKA_ELEMENTS or length_width > 8 or start > size:
+            if not segment_end and (offset == cluster_end or (offset > cluster_end and size - offset < _SECTOR_BYTES)):
+                return (
+                    Integrity.UNFINISHED
+                    if element_id in _MATROSKA_ELEMENTS
+                    else _classify_break(file, offset, size, _CLUSTER.to_bytes(4))
+                )
+            is_cut_off = not segment_end and (start > size or offset + _count_zeros(file, offset, size) == size)
+            return Integrity.UNFINISHED if is_cut_off else Integrity.HOLE
+        end = 0 if length == unknown_length or (element_id == _SEGMENT and not length) else start + length
+        if element_id == _SEGMENT:
             if end > size:
-                return State.TRUNCATED
-            place, segment_end = start, end
-        elif name == _CLUSTER:
-            if 0 < end <= size and not _sums_up(file, start, end):
-                return State.HOLE
-            place, cluster_end = start, end
-        elif not end or place < cluster_end < end or 0 < segment_end < end:
-            return State.HOLE
+                return Integrity.TRUNCATED
+            offset = start
+            segment_end = end
+        elif element_id == _CLUSTER:
+            if 0 < end <= size and not _has_valid_checksum(file, start, end):
+                return Integrity.HOLE
+            offset = start
+            cluster_end = end
+        elif not end or offset < cluster_end < end or 0 < segment_end < end:
+            return Integrity.HOLE
         else:
-            place = end
-    return State.UNFINISHED if max(place, cluster_end) > size else State.WHOLE
+            offset = end
+    return Integrity.UNFINISHED if max(offset, cluster_end) > size else Integrity.WHOLE
 
 
-def _sums_up(file: BinaryIO, start: int, end: int) -> bool:
+def _has_valid_checksum(file: BinaryIO, start: int, end: int) -> bool:
     """Whether the content of a Matroska element agrees with its checksum, if it has one."""
-    head = _at(file, start, 6)
+    head = _read_at(file, start, 6)
     if head[:2] != bytes((_CHECKSUM, 0x84)):
         return True
-    found = functools.reduce(lambda total, chunk: zlib.crc32(chunk, total), _chunks(file, start + 6, end), 0)
-    return found == int.from_bytes(head[2:], "little")
+    crc = 0
+    for chunk in _read_chunks(file, start + 6, end):
+        crc = zlib.crc32(chunk, crc)
+    return crc == int.from_bytes(head[2:], "little")
 
 
-def _transport_stream(file: BinaryIO, size: int, video: int) -> State:
-    """ISO 13818-1, section 2.4.3: packets of one size begin with "G", and those of each stream count from 0 to 15.
+def _check_transport_stream(file: BinaryIO, size: int, video: int) -> Integrity:
+    """Check the sync bytes and continuity counters of an MPEG transport stream. ISO 13818-1, section 2.4.3.
 
-    The count may jump where files were joined: there, a table of programs is followed by the start of a keyframe.
+    All packets have one size and begin with the sync byte "G". Those of the stream with the PID ``video`` count from 0
+    to 15. The counter may jump where files were joined: there, a program table is followed by the start of a keyframe.
     """
     head = file.read(2**14)
-    grids = ((at, step) for at in (4, *range(len(head) // 2)) for step in (188, 192, 204))  # M2TS: a time comes first
-    start, step = next(((at, step) for at, step in grids if set(head[at::step][:8]) == set(b"G")), (0, 0))
-    after_header = b"G" not in head[:5:4] and int.from_bytes(head[start + 1 : start + 3]) & 0x1FFF < 32  # a table
-    if not step or (start > 2 * step and not after_header):  # a recording may begin inside a packet
-        return State.WHOLE if head.startswith(b"ID3") else State.HOLE
-    place, last, after_table, marks_keyframes = start, None, False, False
-    while len(chunk := _at(file, place, step * 2**13)) >= 188 and chunk.startswith(b"G"):
-        count = min((len(chunk) - 188) // step + 1, len(chunk[::step]) - len(chunk[::step].lstrip(b"G")))
-        rows = np.ndarray((count, 6), np.uint8, chunk, strides=(step, 1)).astype(np.int32)
-        place += count * step
-        streams = (rows[:, 1] & 0x1F) << 8 | rows[:, 2]
-        if (rows[streams == video, 1] & 0x80).any():
-            return State.HOLE
-        places = np.flatnonzero((streams == video) & (rows[:, 3] & 0x10 > 0))
-        tables = np.cumsum(streams == 0) + after_table
-        if len(places):
-            own = rows[places]
-            counts = own[:, 3] & 15
-            jumps = np.diff(counts, prepend=counts[0] if last is None else last) % 16 > 1
-            flags = np.where((own[:, 3] & 0x20 > 0) & (own[:, 4] > 0), own[:, 5], 0)
-            announced, keyframes = flags & 0x80 > 0, flags & 0x40 > 0
-            marks_keyframes |= bool(keyframes.any())
-            starts = keyframes if marks_keyframes else own[:, 1] & 0x40 > 0
-            joined = starts & (np.diff(tables[places], prepend=0) > 0)
-            if (jumps & ~announced & ~joined).any():
-                return State.HOLE
-            last = counts[-1]
-        after_table = bool(tables[-1] > (tables[places[-1]] if len(places) else 0))
-    in_time = step == 192 and 0 < size - place + 4 <= 4 and _at(file, place - 4, 4).strip(b"\r\n")
-    if chunk.startswith(b"G") or in_time:  # the file ends inside a packet, or inside the time before one
-        return State.TRUNCATED
-    return _broken(file, place - step + 188, size, b"G.{%d}" % (step - 1) * 3 + b"G")
+    # Find the first packet and the packet size. Try offset 4 first: in M2TS, a timecode precedes each packet.
+    layouts = ((first, stride) for first in (4, *range(len(head) // 2)) for stride in (188, 192, 204))
+    synced = ((first, stride) for first, stride in layouts if set(head[first::stride][:8]) == set(b"G"))
+    start, packet_size = next(synced, (0, 0))
+    first_pid = int.from_bytes(head[start + 1 : start + 3]) & 0x1FFF
+    has_vendor_header = b"G" not in head[:5:4] and first_pid < 32  # PIDs below 32 are tables
+    if not packet_size or (start > 2 * packet_size and not has_vendor_header):  # a recording may begin inside a packet
+        return Integrity.WHOLE if head.startswith(b"ID3") else Integrity.HOLE
+    offset = start
+    last_counter = None
+    is_after_table = False
+    marks_keyframes = False
+    while len(chunk := _read_at(file, offset, packet_size * 2**13)) >= 188 and chunk.startswith(b"G"):
+        sync_bytes = chunk[::packet_size]
+        num_synced = len(sync_bytes) - len(sync_bytes.lstrip(b"G"))
+        num_packets = min((len(chunk) - 188) // packet_size + 1, num_synced)
+        headers = np.ndarray((num_packets, 6), np.uint8, chunk, strides=(packet_size, 1)).astype(np.int32)
+        offset += num_packets * packet_size
+        pids = (headers[:, 1] & 0x1F) << 8 | headers[:, 2]
+        if (headers[pids == video, 1] & 0x80).any():  # the transport error indicator
+            return Integrity.HOLE
+        has_payload = headers[:, 3] & 0x10 > 0
+        video_rows = np.flatnonzero((pids == video) & has_payload)
+        tables_so_far = np.cumsum(pids == 0) + is_after_table
+        if len(video_rows):
+            video_headers = headers[video_rows]
+            counters = video_headers[:, 3] & 15
+            is_jump = np.diff(counters, prepend=counters[0] if last_counter is None else last_counter) % 16 > 1
+            has_adaptation_field = (video_headers[:, 3] & 0x20 > 0) & (video_headers[:, 4] > 0)
+            flags = np.where(has_adaptation_field, video_headers[:, 5], 0)
+            is_announced = flags & 0x80 > 0  # the discontinuity indicator
+            is_keyframe = flags & 0x40 > 0  # the random access indicator
+            marks_keyframes |= bool(is_keyframe.any())
+            is_start = is_keyframe if marks_keyframes else video_headers[:, 1] & 0x40 > 0  # else any payload start
+            is_join = is_start & (np.diff(tables_so_far[video_rows], prepend=0) > 0)
+            if (is_jump & ~is_announced & ~is_join).any():
+                return Integrity.HOLE
+            last_counter = counters[-1]
+        is_after_table = bool(tables_so_far[-1] > (tables_so_far[video_rows[-1]] if len(video_rows) else 0))
+    ends_in_timecode = (
+        packet_size == 192 and 0 < size - offset + 4 <= 4 and _read_at(file, offset - 4, 4).strip(b"\r\n")
+    )
+    if chunk.startswith(b"G") or ends_in_timecode:  # the file ends inside a packet, or inside the timecode before one
+        return Integrity.TRUNCATED
+    four_sync_bytes = b"G.{%d}" % (packet_size - 1) * 3 + b"G"
+    return _classify_break(file, offset - packet_size + 188, size, four_sync_bytes)
 
 
-def _program_stream(file: BinaryIO, size: int) -> State:
-    """ISO 13818-1, section 2.5.3. Only Video CDs, whose first pack is padding, are filled with many zeros."""
+def _check_program_stream(file: BinaryIO, size: int) -> Integrity:
+    """Walk the packs and packets of an MPEG program stream. ISO 13818-1, section 2.5.3.
+
+    Long runs of zeros are legal only on Video CDs (sectors of 2324 bytes), whose first pack is padding.
+    """
     if file.read(4) != b"\0\0\1\xba":
-        return State.WHOLE
-    place, filled = 0, _at(file, 4, 1)[0] >> 4 == 2 and _at(file, 27, 4) == b"\0\0\1\xbe"
-    while place < size:
-        head = _at(file, place, 14)
+        return Integrity.WHOLE
+    offset = 0
+    is_video_cd = _read_at(file, 4, 1)[0] >> 4 == 2 and _read_at(file, 27, 4) == b"\0\0\1\xbe"
+    while offset < size:
+        head = _read_at(file, offset, 14)
         if head[:3] != b"\0\0\1" or head[3] < 0xB9:
-            zeros = _zeros(file, place, size)
-            if (filled and place + zeros == size) or head == b"\xff" * len(head):
-                return State.WHOLE
-            if zeros < 3 or place + zeros == size or ((zeros - 2) % 2324 > 20 and not filled):
-                return _broken(file, place, size, b"\0\0\1[\xba-\xef]")
-            place += zeros - 2
-        elif head[3] == 0xBA:
-            place += 14 + (head[13] & 7) if head[4] >> 6 == 1 else 12
-        else:
-            place += 4 if head[3] == 0xB9 else 6 + int.from_bytes(head[4:6])
-    return _ended(place, size)
+            zeros = _count_zeros(file, offset, size)
+            if (is_video_cd and offset + zeros == size) or head == b"\xff" * len(head):
+                return Integrity.WHOLE
+            if zeros < 3 or offset + zeros == size or ((zeros - 2) % 2324 > 20 and not is_video_cd):
+                return _classify_break(file, offset, size, b"\0\0\1[\xba-\xef]")
+            offset += zeros - 2
+        elif head[3] == 0xBA:  # a pack header, of MPEG-2 or else MPEG-1
+            offset += 14 + (head[13] & 7) if head[4] >> 6 == 1 else 12
+        else:  # the end code, or a packet with its length
+            offset += 4 if head[3] == 0xB9 else 6 + int.from_bytes(head[4:6])
+    return _classify_end(offset, size)
 
 
-def _fragments(file: BinaryIO, size: int) -> State:
-    """ISO 14496-12, sections 4.2 and 8.8. Only fragmented MP4 files lack a table of all their frames."""
-    place, fragmented, fragment = 0, False, b"\0\0\0\x10mfhd"
-    while place + 8 <= size:
-        length, name, long = struct.unpack(">I4sQ", _at(file, place, 16).ljust(16, b"\0"))
-        length = long if length == 1 else length or size - place
-        if length < 8 or not _NAME.fullmatch(name):
-            if fragmented or _follows(file, place, min(size, place + 2**26), fragment):
-                return _broken(file, place, size, fragment)
-            return State.WHOLE
-        fragmented |= name == b"moof"
-        place += length
-        if place > size and name not in (b"moof", b"mdat"):
-            return State.WHOLE
-    return _ended(place, size) if fragmented else State.WHOLE
+def _check_fragmented_mp4(file: BinaryIO, size: int) -> Integrity:
+    """Walk the top-level boxes. Only fragmented MP4 files lack a table of all frames. ISO 14496-12, 4.2 and 8.8."""
+    offset = 0
+    is_fragmented = False
+    fragment_pattern = b"\0\0\0\x10mfhd"
+    while offset + 8 <= size:
+        length, name, extended_length = struct.unpack(">I4sQ", _read_at(file, offset, 16).ljust(16, b"\0"))
+        if length == 1:  # a 64-bit length follows the name
+            length = extended_length
+        elif length == 0:  # the box extends to the end of the file
+            length = size - offset
+        if length < 8 or not _FOURCC.fullmatch(name):
+            if is_fragmented or _contains_pattern(file, offset, min(size, offset + 2**26), fragment_pattern):
+                return _classify_break(file, offset, size, fragment_pattern)
+            return Integrity.WHOLE
+        is_fragmented |= name == b"moof"
+        offset += length
+        if offset > size and name not in (b"moof", b"mdat"):
+            return Integrity.WHOLE
+    return _classify_end(offset, size) if is_fragmented else Integrity.WHOLE
 
 
-def _avi(file: BinaryIO, size: int) -> State:
+def _check_avi(file: BinaryIO, size: int) -> Integrity:
     """RIFF: chunks have a name and a length, and lists hold chunks. The frames are in the lists ``movi``."""
-    place = frames_end = 0
-    while place + 12 <= size:
-        name, length, kind = struct.unpack("<4sI4s", _at(file, place, 12))
-        if not _NAME.fullmatch(name):
-            return State.WHOLE if 0 < frames_end <= place else State.HOLE
+    offset = frames_end = 0
+    while offset + 12 <= size:
+        name, length, kind = struct.unpack("<4sI4s", _read_at(file, offset, 12))
+        if not _FOURCC.fullmatch(name):
+            return Integrity.WHOLE if 0 < frames_end <= offset else Integrity.HOLE
         if kind == b"movi" and name == b"LIST":
-            frames_end = place + 8 + length
-        enter = name == b"RIFF" or (name == b"LIST" and kind in (b"movi", b"rec "))
-        place += 12 if enter else 8 + length + length % 2
-    return _ended(place - 1, size) if frames_end > size else State.WHOLE
+            frames_end = offset + 8 + length
+        should_descend = name == b"RIFF" or (name == b"LIST" and kind in (b"movi", b"rec "))
+        offset += 12 if should_descend else 8 + length + length % 2
+    return _classify_end(offset - 1, size) if frames_end > size else Integrity.WHOLE
 
 
-def _flv(file: BinaryIO, size: int) -> State:
+def _check_flv(file: BinaryIO, size: int) -> Integrity:
     """Flash Video 10.1, annex E: tags of sound, video or script, each followed by its length."""
-    place = int.from_bytes(_at(file, 5, 4)) + 4
-    while place < size:
-        head = _at(file, place, 11)
+    offset = int.from_bytes(_read_at(file, 5, 4)) + 4
+    while offset < size:
+        head = _read_at(file, offset, 11)
         if head[0] & 0x1F not in (8, 9, 15, 18) or any(head[8:]):
-            return _broken(file, place, size, b"\0...[\x08\x09].{6}\0{4}")
-        place += 15 + int.from_bytes(head[1:4])
-    return _ended(place - 4, size)
+            return _classify_break(file, offset, size, b"\0...[\x08\x09].{6}\0{4}")
+        offset += 15 + int.from_bytes(head[1:4])
+    return _classify_end(offset - 4, size)
 
 
-def _ogg(file: BinaryIO, size: int) -> State:
-    """RFC 3533, section 6: the pages of each stream are numbered, and have zlib's checksum with its bits mirrored."""
-    place, pages = 0, dict[int, int]()
-    while place < size:
-        head = _at(file, place, 27)
+def _check_ogg(file: BinaryIO, size: int) -> Integrity:
+    """Check the page numbers and checksums of each stream; the CRC is zlib's with reversed bits. RFC 3533, part 6."""
+    offset = 0
+    last_pages: dict[int, int] = {}
+    while offset < size:
+        head = _read_at(file, offset, 27)
         if not b"OggS".startswith(head[:4]):
-            return _broken(file, place, size, b"OggS")
+            return _classify_break(file, offset, size, b"OggS")
         stream, page, checksum, segments = struct.unpack("<14xII4sB", head)
-        if page and pages.get(stream, 0) > 1 and page != pages[stream] + 1:
-            return State.HOLE
+        if page and last_pages.get(stream, 0) > 1 and page != last_pages[stream] + 1:
+            return Integrity.HOLE
         lengths = file.read(segments)
         content = head[:22] + bytes(4) + head[26:] + lengths + file.read(sum(lengths))
-        pages[stream], place = page, place + 27 + segments + sum(lengths)
-        found = zlib.crc32(content.translate(_MIRRORED), 0xFFFFFFFF) ^ 0xFFFFFFFF
-        if place <= size and found.to_bytes(4).translate(_MIRRORED) != checksum:
-            return State.HOLE
-    return _ended(place, size)
+        last_pages[stream] = page
+        offset += 27 + segments + sum(lengths)
+        crc = zlib.crc32(content.translate(_BIT_REVERSED), 0xFFFFFFFF) ^ 0xFFFFFFFF
+        if offset <= size and crc.to_bytes(4).translate(_BIT_REVERSED) != checksum:
+            return Integrity.HOLE
+    return _classify_end(offset, size)
 
 
-def _asf(file: BinaryIO, size: int) -> State:
+def _check_asf(file: BinaryIO, size: int) -> Integrity:
     """ASF 1.20, sections 3.2 and 5: the header counts the packets, which have one size."""
-    (header,) = struct.unpack("<Q", _at(file, 16, 8))
-    head = _at(file, 0, min(header, _CHUNK))
-    properties = head.find(bytes.fromhex("a1dcab8c47a9cf118ee400c00c205365"))
+    (header,) = struct.unpack("<Q", _read_at(file, 16, 8))
+    head = _read_at(file, 0, min(header, _CHUNK_BYTES))
+    properties = head.find(bytes.fromhex("a1dcab8c47a9cf118ee400c00c205365"))  # the GUID of the File Properties Object
     if properties < 0:
-        return State.WHOLE
-    count, flags, step = struct.unpack_from("<Q24xII", head, properties + 56)
+        return Integrity.WHOLE
+    num_packets, flags, packet_size = struct.unpack_from("<Q24xII", head, properties + 56)
     start = header + 50
-    if flags & 1 or not step or _at(file, start, 1) != b"\x82":  # a broadcast, or packets without that mark
-        return State.WHOLE
-    if start + count * step > size:
-        return State.TRUNCATED
-    sound = all(_is_asf_packet(_at(file, start + packet * step, step)) for packet in range(count))
-    return State.WHOLE if sound else State.HOLE
+    if flags & 1 or not packet_size or _read_at(file, start, 1) != b"\x82":  # a broadcast, or packets without that mark
+        return Integrity.WHOLE
+    if start + num_packets * packet_size > size:
+        return Integrity.TRUNCATED
+    is_intact = all(
+        _is_asf_packet(_read_at(file, start + packet * packet_size, packet_size)) for packet in range(num_packets)
+    )
+    return Integrity.WHOLE if is_intact else Integrity.HOLE
 
 
 def _is_asf_packet(packet: bytes) -> bool:
     """ASF 1.20, section 5.2: each payload names its stream, and they all fit. Two bits give the width of a number."""
-    widths, flags, properties = (0, 1, 2, 4), packet[3], packet[4]
-    place = 11 + sum(widths[flags >> shift & 3] for shift in (1, 3, 5))
+    widths = (0, 1, 2, 4)
+    flags = packet[3]
+    properties = packet[4]
+    offset = 11 + sum(widths[flags >> shift & 3] for shift in (1, 3, 5))
     if packet[0] != 0x82 or not flags & 1:  # or a single payload
         return packet[0] == 0x82
-    count, length_width = packet[place] & 63, widths[packet[place] >> 6]
-    place += 1
+    count = packet[offset] & 63
+    length_width = widths[packet[offset] >> 6]
+    offset += 1
     for _ in range(count):
-        if place >= len(packet) or not packet[place] & 127:
+        if offset >= len(packet) or not packet[offset] & 127:
             return False
-        place += 1 + widths[properties >> 4 & 3] + widths[properties >> 2 & 3]
+        offset += 1 + widths[properties >> 4 & 3] + widths[properties >> 2 & 3]
         for width in (widths[properties & 3], length_width):  # replicated data, then the payload
-            place += width + int.from_bytes(packet[place : place + width], "little")
-    return place <= len(packet)
+            offset += width + int.from_bytes(packet[offset : offset + width], "little")
+    return offset <= len(packet)

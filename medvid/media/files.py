@@ -1,4 +1,4 @@
-"""What the readers of all formats share: telling files apart, and refusing frames that cannot be read."""
+"""Helpers shared by the readers of all formats: file versions as cache keys, content hashes, and range checks."""
 
 import hashlib
 import os
@@ -10,7 +10,7 @@ from medvid_core.errors import DataError, raise_if_unavailable
 
 
 class FileVersion(NamedTuple):
-    """A file as it is now. Whatever is remembered about a file holds for as long as its version stays the same.
+    """A file's path, size and modification time. As a cache key, it invalidates the entry when the file changes.
 
     Attributes:
         path: as it was given.
@@ -32,9 +32,11 @@ class FileVersion(NamedTuple):
         return cls(path, status.st_size, status.st_mtime_ns)
 
     @classmethod
-    def of_frames(cls, paths: Sequence[str], count: int, frames: Iterable[int]) -> tuple[FileVersion, ...]:
-        """Return the versions of the files that hold some frames of a video of ``count``, as the key of a cache."""
-        return tuple(map(cls.of, (paths[frame] for frame in frames) if len(paths) == count else paths))
+    def of_frames(cls, paths: Sequence[str], num_frames: int, frames: Iterable[int]) -> tuple[FileVersion, ...]:
+        """Return the versions of the files that hold some frames of a video, as a cache key."""
+        has_file_per_frame = len(paths) == num_frames
+        frame_paths = [paths[frame] for frame in frames] if has_file_per_frame else paths
+        return tuple(map(cls.of, frame_paths))
 
     @classmethod
     def require(cls, path: str, kind: str) -> FileVersion:
@@ -52,36 +54,41 @@ class FileVersion(NamedTuple):
         return self.size, self.modified_ns
 
 
-def check_range(path: str, wanted: list[int], count: int) -> None:
+def check_range(path: str, frames: list[int], num_frames: int) -> None:
     """Raise `DataError` if one of the frames, given in rising order, is not in the file."""
-    if wanted and (wanted[0] < 0 or wanted[-1] >= count):
-        frame = wanted[0] if wanted[0] < 0 else wanted[-1]
-        raise DataError(f"Frame {frame} was requested from {path}, which has {count} frames (0 to {count - 1}).")
+    if frames and (frames[0] < 0 or frames[-1] >= num_frames):
+        frame = frames[0] if frames[0] < 0 else frames[-1]
+        raise DataError(
+            f"Frame {frame} was requested from {path}, which has {num_frames} frames (0 to {num_frames - 1})."
+        )
 
 
-def check_limits(what: str, height: int, width: int, frames: int = 1) -> None:
-    """Refuse frames that are too large, or too many; the text of the `DataError` begins with ``what``."""
+def check_limits(subject: str, height: int, width: int, frames: int = 1) -> None:
+    """Raise a `DataError`, beginning with ``subject``, if the frames are too large or too many."""
     if height * width > limits.FRAME_PIXELS:
         raise DataError(
-            f"{what} is {width}x{height} pixels large; the limit is {limits.FRAME_PIXELS:,} pixels a frame. "
+            f"{subject} is {width}x{height} pixels large; the limit is {limits.FRAME_PIXELS:,} pixels a frame. "
             "Scale it down or, if that size is wrong, copy it again from its source."
         )
     if frames > limits.FRAMES:
-        raise DataError(f"{what} has more than {limits.FRAMES:,} frames, which is the limit. Cut it into parts.")
+        raise DataError(f"{subject} has more than {limits.FRAMES:,} frames, which is the limit. Cut it into parts.")
 
 
-BLOCKS, BLOCK = 32, 2**13
-"""Number and size in bytes of the blocks, spread evenly over a file's content, that distinguish it from others."""
+NUM_HASHED_BLOCKS = 32
+HASHED_BLOCK_BYTES = 2**13
+"""A file is identified by a hash of this many blocks of this size, spaced evenly over its content."""
 
 
 MOST_DEFLATED = 1032
-"""Deflate, as in gzip and zip, makes nothing smaller than by this factor: a header that states more is wrong."""
+"""The highest compression ratio of Deflate (gzip, zip). A header that implies a higher one is wrong."""
 
 
 def spread(file: BinaryIO) -> bytes:
-    """Return the hash of blocks spread over the rest of a file."""
-    start, size, digest = file.tell(), os.fstat(file.fileno()).st_size, hashlib.sha256()
-    for block in range(BLOCKS):
-        file.seek(start + max(0, size - start - BLOCK) * block // (BLOCKS - 1))
-        digest.update(file.read(BLOCK))
+    """Return the SHA-256 of blocks that are spaced evenly from the current position to the end of a file."""
+    start = file.tell()
+    size = os.fstat(file.fileno()).st_size
+    digest = hashlib.sha256()
+    for block in range(NUM_HASHED_BLOCKS):
+        file.seek(start + max(0, size - start - HASHED_BLOCK_BYTES) * block // (NUM_HASHED_BLOCKS - 1))
+        digest.update(file.read(HASHED_BLOCK_BYTES))
     return digest.digest()

@@ -1,4 +1,4 @@
-"""What the installed formats know about the names of files, and what they have to say about some cases."""
+"""Queries over the installed file formats: their reader specs, their file suffixes, and their notes on cases."""
 
 import functools
 from collections.abc import Mapping, Sequence
@@ -13,22 +13,23 @@ from medvid_core.specs import ReaderSpec, resolve
 @functools.cache
 def formats() -> Mapping[str, ReaderSpec]:
     """Return every format by its name in `Source.reader`."""
-    loaded = plugins.registry()
-    return {loaded.name_of("reader", spec): spec for spec in loaded.specs(ReaderSpec)}
+    registry = plugins.registry()
+    return {registry.name_of("reader", spec): spec for spec in registry.specs(ReaderSpec)}
 
 
 def format_notes(cases: Sequence[Case], black_out: bool = True) -> list[str]:
-    """Return what the formats have to say about the files of some cases: see ``ReaderSpec.notes``."""
+    """Return the notes of all formats on the files of some cases; see ``ReaderSpec.notes``."""
     return [note for spec in formats().values() if spec.notes for note in resolve(spec.notes)(cases, black_out)]
 
 
 def clip_suffixes() -> tuple[str, ...]:
-    """Return the endings of names of files that hold a whole clip; upper and lower case count alike."""
+    """Return the suffixes of files that hold a whole clip. They are matched regardless of case."""
     return tuple(suffix for spec in formats().values() for suffix in spec.suffixes)
 
 
 def stem(path: Path) -> str:
-    """Return the name of a file without its ending, if that is a known one: DICOM names may be full of dots."""
-    known, name = (*clip_suffixes(), *IMAGES), path.name.lower()
-    suffix = next((suffix for suffix in known if name.endswith(suffix)), "")
+    """Return a file's name without its suffix, if that is a known one. DICOM names may be full of dots."""
+    known_suffixes = (*clip_suffixes(), *IMAGES)
+    name = path.name.lower()
+    suffix = next((suffix for suffix in known_suffixes if name.endswith(suffix)), "")
     return path.name[: -len(suffix)] if suffix and len(path.name) > len(suffix) else path.name

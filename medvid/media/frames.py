@@ -1,13 +1,13 @@
-"""The format ``frames``, whose frames are stored one file each: JPEG, PNG, BMP, TIFF or WebP, through Pillow.
+"""The reader ``frames``: videos stored as one image file per frame (JPEG, PNG, BMP, TIFF or WebP), read with Pillow.
 
 Frames and masks are read as displayed: upright, according to their EXIF orientation, with transparent parts on black.
 Frames become 8-bit RGB (grey is repeated, a palette is looked up). More bits per channel and floating point are
-refused, because the file does not say which value is white, and a guess would silently darken 10- and 12-bit
+rejected, because the file does not define its white level, and a guess would silently darken 10- and 12-bit
 recordings.
 
 Masks keep their raw integers, including 16-bit ones. If a palette begins with black, as in DAVIS and most others, its
-indices are class numbers. With a grey palette, or one in an order of its own, the displayed colours count. A picture
-that can only hold black and white is read as bool: it says what is white, but has no class numbers.
+indices are class indices. With a grey palette, or one in another order, the displayed colours are used instead. A
+black-and-white image is read as bool: it marks the foreground, but has no class indices.
 """
 
 import contextlib
@@ -28,14 +28,14 @@ from medvid_core.errors import DataError, raise_if_unavailable
 SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".tif", ".tiff", ".webp")
 """Names of image files end in one of these, in any case."""
 
-TINT = 16
-"""Largest difference, in grey values, that lossy formats cause between the channels of grey pictures."""
+MAX_CHROMA_NOISE = 16
+"""Largest difference, in grey values, that lossy compression causes between the channels of a grey image."""
 
-_EIGHT_BIT = ("1", "L", "LA", "P", "PA", "RGB", "RGBA", "RGBX", "CMYK", "YCbCr")
-_SIXTEEN_BIT = re.compile(r"'(L|LA|RGB|RGBA|RGBX|CMYK);16")
+_EIGHT_BIT_MODES = ("1", "L", "LA", "P", "PA", "RGB", "RGBA", "RGBX", "CMYK", "YCbCr")
+_SIXTEEN_BIT_RAW_MODE = re.compile(r"'(L|LA|RGB|RGBA|RGBX|CMYK);16")
 """How Pillow notes that it will cut the channels of a file to their upper 8 bits."""
 
-_UPRIGHT = {
+_EXIF_TRANSPOSES = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
     4: Image.Transpose.FLIP_TOP_BOTTOM,
@@ -44,23 +44,23 @@ _UPRIGHT = {
     7: Image.Transpose.TRANSVERSE,
     8: Image.Transpose.ROTATE_90,
 }
-"""What turns a picture upright, by its EXIF orientation; from 5 on, height and width are swapped."""
+"""EXIF orientation → the operation that turns the image upright. From 5 on, height and width are swapped."""
 
-# Some programs write colour TIFF files that state "black is zero", as grey ones do. Pillow does not know these.
+# Some programs write colour TIFF files with the photometric interpretation of grey ones. Register these with Pillow.
 for _order in (TiffImagePlugin.II, TiffImagePlugin.MM):
     TiffImagePlugin.OPEN_INFO.setdefault((_order, 1, (1,), 1, (8, 8, 8), ()), ("RGB", "RGB"))
 
 
 @contextlib.contextmanager
-def _opened(path: str) -> Iterator[Image.Image]:
+def _open_image(path: str) -> Iterator[Image.Image]:
     """Open one image; whatever goes wrong inside becomes a `DataError` that names the file."""
     try:
         # a file, not its name: given a name, Pillow 13 garbles uncompressed TIFF files that are rotated by a quarter
         with open(path, "rb") as file, Image.open(file) as image:
             check_limits(f"The image {path}", image.height, image.width)
             if image.format != "MPO" and getattr(image, "is_animated", False):  # a camera's JPEG may hold a preview
-                how = ": with the ending .apng, it is read as one" if image.format == "PNG" else ""
-                raise DataError(f"{path} holds several images. Store one frame per file, or a video file{how}.")
+                hint = ": with the ending .apng, it is read as one" if image.format == "PNG" else ""
+                raise DataError(f"{path} holds several images. Store one frame per file, or a video file{hint}.")
             yield image
     except DataError:
         raise
@@ -76,28 +76,28 @@ def _opened(path: str) -> Iterator[Image.Image]:
         ) from error
 
 
-def _orientation(image: Image.Image) -> int:
-    """The EXIF orientation of an opened image; 1, upright, if none can be read."""
+def _get_orientation(image: Image.Image) -> int:
+    """Return the EXIF orientation of an opened image; 1, upright, if none can be read."""
     if image.format == "TIFF":  # Pillow turns these by itself
         return 1
     try:
-        # not the method of PNG files, which decodes the whole picture to look for EXIF after it
-        found = Image.Image.getexif(image).get(ExifTags.Base.Orientation)
-    except Exception:  # damaged EXIF raises nearly anything, and says nothing about the picture itself
+        # Call the base class: the PNG override decodes the whole image to look for EXIF data after it.
+        tag = Image.Image.getexif(image).get(ExifTags.Base.Orientation)
+    except Exception:  # damaged EXIF data can raise nearly anything, while the pixels may be intact
         return 1
-    return found if found in _UPRIGHT else 1
+    return tag if tag in _EXIF_TRANSPOSES else 1
 
 
 def orientation(path: str) -> int:
     """Return the EXIF orientation of an image, 1 for upright. DataError: see `size`."""
-    with _opened(path) as image:
-        return _orientation(image)
+    with _open_image(path) as image:
+        return _get_orientation(image)
 
 
-def _upright(image: Image.Image) -> Image.Image:
-    """The picture as it is shown."""
-    orientation = _orientation(image)
-    return image if orientation == 1 else image.transpose(_UPRIGHT[orientation])
+def _apply_orientation(image: Image.Image) -> Image.Image:
+    """Return the image turned upright according to its EXIF orientation."""
+    orientation = _get_orientation(image)
+    return image if orientation == 1 else image.transpose(_EXIF_TRANSPOSES[orientation])
 
 
 def size(path: str) -> tuple[int, int]:
@@ -106,8 +106,8 @@ def size(path: str) -> tuple[int, int]:
     Raises:
         DataError: if the file is missing or no image.
     """
-    with _opened(path) as image:
-        return (image.width, image.height) if _orientation(image) >= 5 else (image.height, image.width)
+    with _open_image(path) as image:
+        return (image.width, image.height) if _get_orientation(image) >= 5 else (image.height, image.width)
 
 
 def read_image(path: str) -> Array:
@@ -116,23 +116,23 @@ def read_image(path: str) -> Array:
     Raises:
         DataError: if the file is missing, damaged, or has more than 8 bits per channel.
     """
-    with _opened(path) as image:
-        deep = _SIXTEEN_BIT.search(str(getattr(image, "tile", "")))
-        if deep or image.mode not in _EIGHT_BIT:
+    with _open_image(path) as image:
+        sixteen_bit_match = _SIXTEEN_BIT_RAW_MODE.search(str(getattr(image, "tile", "")))
+        if sixteen_bit_match or image.mode not in _EIGHT_BIT_MODES:
+            mode = sixteen_bit_match[0][1:] if sixteen_bit_match else image.mode
             raise DataError(
-                f"The image {path} has more than 8 bits per pixel (mode {deep[0][1:] if deep else image.mode}), and "
-                "does not say which value is black and which white. Convert the images to 8 bits with the grey window "
-                "you want."
+                f"The image {path} has more than 8 bits per pixel (mode {mode}), and does not say which value is "
+                "black and which white. Convert the images to 8 bits with the grey window you want."
             )
-        image = _upright(image)
+        image = _apply_orientation(image)
         if _has_transparency(image) and not _is_opaque(image):
-            return _on_black(np.asarray(image.convert("RGBA")))
+            return _composite_on_black(np.asarray(image.convert("RGBA")))
         return np.asarray(_as_rgb(image))
 
 
 def probe(path: str) -> CineInfo:
     """Describe an image as a clip of one frame."""
-    size(path)  # refuses what is no image
+    size(path)  # raises if the file is not an image
     return CineInfo(frames=1)
 
 
@@ -146,8 +146,9 @@ def read_raw(path: str, frames: Sequence[int]) -> Array:
     return _as_clip(read_raw_mask(path), len(frames))
 
 
-def _as_clip(picture: Array, frames: int) -> Array:
-    return picture[None] if frames == 1 else picture[None].repeat(frames, axis=0)  # which copies it
+def _as_clip(image: Array, num_frames: int) -> Array:
+    """Repeat an image along a new time axis. A single frame is returned as a view, without a copy."""
+    return image[None] if num_frames == 1 else image[None].repeat(num_frames, axis=0)
 
 
 def read_raw_mask(path: str) -> Array:
@@ -159,26 +160,27 @@ def read_raw_mask(path: str) -> Array:
     Raises:
         DataError: if the file is missing or damaged, its pixels are not integers, or transparency hides what it shows.
     """
-    with _opened(path) as image:
+    with _open_image(path) as image:
         if image.mode == "F":
             raise DataError(f"The mask {path} holds floating point values. Store class numbers as an 8-bit PNG.")
-        if _SIXTEEN_BIT.search(str(getattr(image, "tile", ""))):
+        if _SIXTEEN_BIT_RAW_MODE.search(str(getattr(image, "tile", ""))):
             raise DataError(f"The mask {path} has 16 bits per channel. Store class numbers as an 8-bit PNG.")
-        image = _upright(image)
+        image = _apply_orientation(image)
         if image.mode == "P":
-            colours = _palette(image)
-            if _holds_classes(image, colours):
+            colours = _get_palette_colours(image)
+            if _has_class_indices(image, colours):
                 return np.asarray(image)
-            shown = grey_if_equal(_mask_on_black(image, path))
-            return shown > 0 if np.isin(colours, (0, 255)).all() and shown.ndim == 2 else shown
+            pixels = grey_if_equal(_composite_mask_on_black(image, path))
+            is_black_and_white = np.isin(colours, (0, 255)).all() and pixels.ndim == 2
+            return pixels > 0 if is_black_and_white else pixels
         if _has_transparency(image):
-            return grey_if_equal(_mask_on_black(image, path))
+            return grey_if_equal(_composite_mask_on_black(image, path))
         if image.mode not in ("1", "L", "I", "I;16", "I;16B"):
             image = _as_rgb(image)
         if not is_lossy(path):
             return grey_if_equal(np.asarray(image))
-        shown = grey_if_equal(np.asarray(image), TINT)
-        return np.where((shown < LEAST_WHITE) & (shown.max() >= LEAST_WHITE), np.uint8(0), shown)
+        pixels = grey_if_equal(np.asarray(image), MAX_CHROMA_NOISE)
+        return np.where((pixels < LEAST_WHITE) & (pixels.max() >= LEAST_WHITE), np.uint8(0), pixels)
 
 
 def is_lossy(path: str) -> bool:
@@ -191,41 +193,43 @@ def is_lossy(path: str) -> bool:
 
 def palette_of(path: str) -> bytes:
     """Return the colours of an image's palette; empty if it has none or cannot be read. Only the header is read."""
-    with contextlib.suppress(DataError), _opened(path) as image:
+    with contextlib.suppress(DataError), _open_image(path) as image:
         return bytes(image.getpalette("RGB") or ()) if image.mode == "P" else b""
     return b""
 
 
 def class_colours(path: str) -> dict[int, bytes]:
     """Return the colour of each class number in a mask with a palette; empty for other or damaged masks."""
-    with contextlib.suppress(DataError), _opened(path) as image:
-        colours = _palette(image) if image.mode == "P" else np.empty((0, 3), np.uint8)
-        if len(colours) and _holds_classes(image, colours):
+    with contextlib.suppress(DataError), _open_image(path) as image:
+        colours = _get_palette_colours(image) if image.mode == "P" else np.empty((0, 3), np.uint8)
+        if len(colours) and _has_class_indices(image, colours):
             used = np.unique(np.asarray(image))
-            return {int(number): colours[number].tobytes() for number in used[used < min(len(colours), 255)]}
+            return {
+                int(class_index): colours[class_index].tobytes() for class_index in used[used < min(len(colours), 255)]
+            }
     return {}
 
 
-def _palette(image: Image.Image) -> Array:
-    """The colours of a palette as they show on black, uint8 [N,3]."""
+def _get_palette_colours(image: Image.Image) -> Array:
+    """Return the colours of a palette, uint8 [N,3]. Fully transparent entries are black."""
     image.apply_transparency()
     colours = np.array(image.getpalette("RGBA"), np.uint8).reshape(-1, 4)
     return colours[:, :3] * (colours[:, 3:] > 0)
 
 
-def _holds_classes(image: Image.Image, colours: Array) -> bool:
-    """Whether the indices of a palette image are class numbers: its background, black or else white, comes first.
+def _has_class_indices(image: Image.Image, colours: Array) -> bool:
+    """Return whether a palette image's indices are class indices: its background, black or else white, has index 0.
 
-    Programs that save a picture with few colours as a palette image use any order, and mostly greys.
+    Programs that merely compress an image with few colours into a palette use any order, and mostly greys.
     """
     if (colours == colours[:, :1]).all():
         return False
     used = np.array(image.histogram())[: len(colours)] > 0
     used[255:] = False  # unlabelled, in whatever colour
-    for ground in (0, 255):
-        where = (colours == ground).all(axis=1)
-        if where[0] or (where & used).any():
-            return bool(where[0])
+    for background in (0, 255):
+        is_background = (colours == background).all(axis=1)
+        if is_background[0] or (is_background & used).any():
+            return bool(is_background[0])
     return True
 
 
@@ -234,32 +238,33 @@ def _has_transparency(image: Image.Image) -> bool:
 
 
 def _is_opaque(image: Image.Image) -> bool:
-    """Whether a picture has an alpha channel that hides nothing, as screenshots have."""
+    """Return whether an image has an alpha channel that is fully opaque, as screenshots have."""
     return image.mode in ("RGBA", "LA") and image.getchannel("A").getextrema() == (255, 255)
 
 
 def _as_rgb(image: Image.Image) -> Image.Image:
-    return image if image.mode == "RGB" else image.convert("RGB")  # which would copy it
+    return image if image.mode == "RGB" else image.convert("RGB")  # convert would copy even an RGB image
 
 
-def _on_black(pixels: Array) -> Array:
-    """Return a picture [H,W,4] as shown on black, uint8 [H,W,3]; if uniformly transparent, it shows its colours."""
-    colours, opacity = pixels[..., :3], pixels[..., 3:]
-    most = int(opacity.max())
-    return colours if opacity.min() == most else (colours * (opacity / most)).round().astype(np.uint8)
+def _composite_on_black(pixels: Array) -> Array:
+    """Composite RGBA pixels [H,W,4] on black, to uint8 [H,W,3]. A uniform alpha channel is ignored."""
+    colours = pixels[..., :3]
+    opacity = pixels[..., 3:]
+    max_opacity = int(opacity.max())
+    return colours if opacity.min() == max_opacity else (colours * (opacity / max_opacity)).round().astype(np.uint8)
 
 
-def _mask_on_black(image: Image.Image, path: str) -> Array:
-    """What a mask with transparent parts shows, uint8 [H,W,3]; one that is wholly transparent is empty.
+def _composite_mask_on_black(image: Image.Image, path: str) -> Array:
+    """Composite a mask with transparency on black, to uint8 [H,W,3]. A fully transparent mask is empty.
 
     Raises:
         DataError: if nothing shows, though the pixels differ.
     """
     pixels = np.asarray(image.convert("RGBA"))
-    shown = _on_black(pixels) * np.uint8(pixels[..., 3].any())
-    if not shown.any() and (pixels != pixels[0, 0]).any():
+    composite = _composite_on_black(pixels) * np.uint8(pixels[..., 3].any())
+    if not composite.any() and (pixels != pixels[0, 0]).any():
         raise DataError(
             f"The mask {path} is transparent, and black where it is not, so that object and background look alike. "
             "Save it without transparency, the object white on black."
         )
-    return shown
+    return composite

@@ -1,8 +1,8 @@
-"""Hold the decoded frames of a video that is about to be read several times.
+"""An in-memory cache for the decoded frames of a video that is about to be read several times.
 
-To predict masks, a video is divided into stretches, compared with the training videos, segmented, measured and drawn.
-Each step reads frames, often a few that lie far from a keyframe. The frames are held as the decoder gives them, which
-usually takes half the memory of RGB. Once the memory is used up, further frames are decoded whenever they are read.
+To predict masks, a video is split into segments, compared with the training videos, segmented, measured and rendered.
+Each step reads frames, often a few that lie far from a keyframe. Frames are cached in the decoder's pixel format, which
+usually takes half the memory of RGB. Once the cache is full, further frames are decoded whenever they are read.
 """
 
 import threading
@@ -19,39 +19,39 @@ from medvid_core.data.readers import each_image, portions
 if TYPE_CHECKING:
     from av.video.frame import VideoFrame
 
-HELD_BYTES = 2**28
+FRAME_CACHE_BYTES = 2**28
 """The memory for frames. It holds 20 seconds of 640 x 480 pixels, or 3 seconds of full HD."""
 
 FRAMES_AT_ONCE = 8
-"""The number of frames that are asked of a reader together."""
+"""The number of frames that are requested from a reader in one call."""
 
 
-class HeldFrames:
-    """The frames that were read first, as many as fit into some bytes.
+class FrameCache:
+    """A cache of frames and images with a fixed capacity. Nothing is evicted: once it is full, it accepts no more.
 
     Attributes:
-        converting: a lock for converting a frame, since PyAV changes the frame's colour tags meanwhile.
+        conversion_lock: a lock for converting a frame, since PyAV changes the frame's colour tags meanwhile.
     """
 
-    def __init__(self, room: int) -> None:
-        self.converting = threading.Lock()
-        self._room = room
+    def __init__(self, capacity_bytes: int) -> None:
+        self.conversion_lock = threading.Lock()
+        self._free_bytes = capacity_bytes
         self._frames: dict[tuple[FileVersion, int], VideoFrame] = {}
         self._images: dict[FileVersion, Array] = {}
 
-    def get(self, file: FileVersion, number: int) -> VideoFrame | None:
-        """Return a frame; None if it is not held."""
-        return self._frames.get((file, number))
+    def get(self, file: FileVersion, index: int) -> VideoFrame | None:
+        """Return a frame; None if it is not cached."""
+        return self._frames.get((file, index))
 
-    def offer(self, file: FileVersion, number: int, frame: VideoFrame) -> None:
-        """Hold a frame, if there is room."""
-        if (needed := count_bytes(frame)) <= self._room:
-            self._room -= needed
-            self._frames[file, number] = frame
+    def offer(self, file: FileVersion, index: int, frame: VideoFrame) -> None:
+        """Cache a frame, if it fits."""
+        if (num_bytes := count_frame_bytes(frame)) <= self._free_bytes:
+            self._free_bytes -= num_bytes
+            self._frames[file, index] = frame
 
     def read_image(self, path: str, decode: Callable[[str], Array]) -> Array:
-        """Return the pixels of an image file: held ones, which cannot be changed, or else those of ``decode``."""
-        if not self._room:
+        """Return the pixels of an image file from the cache, or else from ``decode``. Cached arrays are read-only."""
+        if not self._free_bytes:
             return decode(path)
         file = FileVersion.of(path)
         if (image := self._images.get(file)) is None:
@@ -60,51 +60,51 @@ class HeldFrames:
         return image
 
     def offer_image(self, file: FileVersion, image: Array) -> None:
-        """Hold the pixels of an image file, if there is room."""
-        if image.nbytes < self._room:
-            self._room -= image.nbytes
+        """Cache the pixels of an image file, if they fit."""
+        if image.nbytes < self._free_bytes:
+            self._free_bytes -= image.nbytes
             image.flags.writeable = False
             self._images[file] = image
 
     def release(self) -> None:
         """Drop all frames and take no more, even from a thread that goes on reading."""
-        self._room = 0
+        self._free_bytes = 0
         self._frames.clear()
         self._images.clear()
 
 
-_current: ContextVar[HeldFrames | None] = ContextVar("held_frames", default=None)
+_current: ContextVar[FrameCache | None] = ContextVar("held_frames", default=None)
 
 
 @contextmanager
 def hold_frames() -> Iterator[None]:
-    """Hold the frames that the enclosed code and its background jobs read, and the masks that they write."""
-    held = HeldFrames(HELD_BYTES)
-    token = _current.set(held)
+    """Cache the frames that the enclosed code and its background jobs read, and the masks that they write."""
+    cache = FrameCache(FRAME_CACHE_BYTES)
+    token = _current.set(cache)
     try:
         yield
     finally:
         _current.reset(token)
-        held.release()
+        cache.release()
 
 
-def get_held_frames() -> HeldFrames:
-    """Return the frames of the enclosing `hold_frames`; outside of one, there is no room for any."""
-    return _current.get() or HeldFrames(0)
+def get_held_frames() -> FrameCache:
+    """Return the cache of the enclosing `hold_frames`; outside of one, a cache of capacity 0."""
+    return _current.get() or FrameCache(0)
 
 
 def read_in_order(source: Source, frames: Sequence[int]) -> Iterator[Array]:
-    """Yield the frames one by one, in this order. An array of several large ones would take fresh memory each time."""
-    for some in portions(source, frames, FRAMES_AT_ONCE):
-        early: dict[int, Array] = {}
-        due = 0
-        for places, image in each_image(source, some):
-            early |= dict.fromkeys(places, image)
-            while due in early:
-                yield early.pop(due)
-                due += 1
+    """Yield the frames one by one, in the given order. This avoids allocating one large array for all of them."""
+    for chunk in portions(source, frames, FRAMES_AT_ONCE):
+        pending: dict[int, Array] = {}
+        next_position = 0
+        for positions, image in each_image(source, chunk):
+            pending |= dict.fromkeys(positions, image)
+            while next_position in pending:
+                yield pending.pop(next_position)
+                next_position += 1
 
 
-def count_bytes(frame: VideoFrame) -> int:
-    """Return the memory of a decoded frame, with a page for what describes it."""
+def count_frame_bytes(frame: VideoFrame) -> int:
+    """Return the bytes of a decoded frame, plus 4 KiB for its metadata."""
     return 2**12 + sum(plane.buffer_size for plane in frame.planes)

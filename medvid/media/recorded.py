@@ -1,4 +1,6 @@
-"""Ask the format of a video what its file records beyond 8-bit pictures; see `ReaderSpec.recorded`.
+"""Access to what a medical file records beyond 8-bit frames: raw intensities, orientation and the stress stage.
+
+Each function dispatches to the module that the video's format names in `ReaderSpec.recorded`.
 
 The functions raise a `DataError` if the file cannot be read.
 """
@@ -14,12 +16,12 @@ from medvid_core.specs import load_module
 
 
 class Pose(NamedTuple):
-    """How a header places a picture in the patient.
+    """The orientation of an image in patient coordinates, according to its header.
 
     Attributes:
         directions: the unit vectors [2,3], in LPS, of a step to the right and a step down.
-        is_placeholder: whether it states only a pixel size, as programs write that know no position.
-        is_made_up: whether it is a placeholder, or what reorienting makes of one.
+        is_placeholder: whether the header holds only a pixel size, as written by programs that know no orientation.
+        is_made_up: whether it is such a placeholder, or a placeholder that has been reoriented.
     """
 
     directions: Floats
@@ -28,21 +30,21 @@ class Pose(NamedTuple):
 
 
 class Recorded(Protocol):
-    """The module that `ReaderSpec.recorded` names. Its functions answer those of the same name below.
+    """The interface of the module that `ReaderSpec.recorded` names. It implements this module's functions.
 
     Attributes:
-        READERS: the values of `Source.reader` for which it answers.
-        VOLUME_READERS: those of them whose files hold a volume, which has no fixed way of being shown.
+        READERS: the values of `Source.reader` that it handles.
+        VOLUME_READERS: those of them whose files hold a volume, which has no fixed display orientation.
     """
 
     READERS: Collection[str]
     VOLUME_READERS: Collection[str]
 
     def has_deep_values(self, video: Case, ignore_windows: bool) -> bool:
-        """Whether a file leaves open which values are black and white."""
+        """Return whether a file has raw intensities without a display window."""
 
     def read_values(self, source: Source, frames: Sequence[int]) -> Floats:
-        """Return such values."""
+        """Return the raw intensities of some frames."""
 
     def find_pose(self, video: Case) -> Pose | None:
         """Return the pose in the header."""
@@ -59,13 +61,13 @@ def is_volume(video: Case) -> bool:
 
 
 def has_deep_values(video: Case, ignore_windows: bool = False) -> bool:
-    """Whether a file holds other numbers than bytes, and leaves open which of them are black and white."""
+    """Return whether a file has raw intensities that are not 8-bit, and no window that maps them to black and white."""
     module = _find_module(video.streams["video"].reader)
     return module is not None and module.has_deep_values(video, ignore_windows)
 
 
 def read_values(source: Source, frames: Sequence[int]) -> Floats:
-    """Return some frames of a video that `has_deep_values`, [T,H,W,1] or [T,H,W,3]."""
+    """Return the raw intensities, [T,H,W,1] or [T,H,W,3], of some frames of a video that `has_deep_values`."""
     return cast(Recorded, _find_module(source.reader)).read_values(source, frames)
 
 

@@ -1,4 +1,4 @@
-"""Copy the pictures of a video file for a browser, without decoding them."""
+"""Remux a video into an MP4 file that browsers can play, without decoding it."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -6,11 +6,11 @@ from pathlib import Path
 import av
 from av.bitstream import BitStreamFilterContext
 
-from medvid.media.containers import opened
+from medvid.media.containers import open_video
 from medvid_core.errors import DataError
 
-_FILTERS = {"h264": "filter_units=pass_types=1-5|7-9", "vp9": "null"}
-"""The codecs that browsers play. Of H.264, only pictures and their parameters pass: its other units can hold text."""
+_BITSTREAM_FILTERS = {"h264": "filter_units=pass_types=1-5|7-9", "vp9": "null"}
+"""Bitstream filters of the codecs that browsers play. Of H.264, only slices and parameters pass: SEI can hold text."""
 
 
 def copy_for_browser(path: str, copy: Path) -> bool:
@@ -27,15 +27,17 @@ def copy_for_browser(path: str, copy: Path) -> bool:
 
 
 def _copy_packets(path: str, copy: Path) -> bool:
-    with opened(path) as (container, stream):
+    with open_video(path) as (container, stream):
         codec = stream.codec_context
-        has_clock = container.format.name.startswith(("mov,mp4", "matroska"))
-        is_playable = codec.name in _FILTERS and codec.pix_fmt in ("yuv420p", "yuvj420p")
-        if not has_clock or not is_playable or "4:" in (codec.profile or ""):  # lossless H.264 has the profile 4:4:4
+        has_timestamps = container.format.name.startswith(("mov,mp4", "matroska"))
+        is_playable = codec.name in _BITSTREAM_FILTERS and codec.pix_fmt in ("yuv420p", "yuvj420p")
+        if (
+            not has_timestamps or not is_playable or "4:" in (codec.profile or "")
+        ):  # lossless H.264 has the profile 4:4:4
             return False
         with av.open(f"file:{copy}", "w", format="mp4") as target:
-            copied = target.add_stream_from_template(stream, opaque=True)
-            cleaner = BitStreamFilterContext(_FILTERS[codec.name], stream)
+            target_stream = target.add_stream_from_template(stream, opaque=True)
+            cleaner = BitStreamFilterContext(_BITSTREAM_FILTERS[codec.name], stream)
             start = stream.start_time or 0
             for packet in container.demux(stream):
                 if packet.is_discard:
@@ -43,6 +45,6 @@ def _copy_packets(path: str, copy: Path) -> bool:
                 for cleaned in cleaner.filter(packet if packet.size else None):
                     cleaned.pts = None if cleaned.pts is None else cleaned.pts - start
                     cleaned.dts = None if cleaned.dts is None else cleaned.dts - start
-                    cleaned.stream = copied
+                    cleaned.stream = target_stream
                     target.mux(cleaned)
     return True

@@ -5,7 +5,7 @@ from medvid_core.data.readers import image_size, read_generated
 
 
 def frame_size(case: Case) -> tuple[int, int]:
-    """Return height and width of the frames; for drawn videos those of a mask, which is faster to draw.
+    """Return the height and width of a case's frames. For a synthetic video, a mask is rendered, which is faster.
 
     Raises:
         DataError: a file cannot be read.

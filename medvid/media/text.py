@@ -1,8 +1,8 @@
-"""Hide burned-in text in the pictures that medvid writes, whatever the format of the video. No OCR is used.
+"""Detect burned-in text, which may name the patient, and black it out in the images that medvid writes. Uses no OCR.
 
-A word is a low, wide group of thin and sharp strokes, some of them upright, with little else above and below it. Echoes
-are blurred and wider than deep, and reflections on mucosa do not stand in lines. Networks do not read through this
-module, so it changes no answer.
+A word is detected as a low, wide group of thin and sharp strokes, some of them vertical, with little else above and
+below it. Ultrasound echoes are blurred and wider than deep, and reflections on mucosa do not form lines, so neither
+matches. Network inputs are not read through this module, so it changes no prediction.
 """
 
 import functools
@@ -25,83 +25,91 @@ from medvid_core.data.readers import each_image, read_images
 from medvid_core.data.readers.info import stacked
 from medvid_core.errors import DataError
 
-_SAMPLES = 5
-"""Frames of a video that are searched together; every other one is also searched by itself."""
+_NUM_SAMPLED_FRAMES = 5
+"""Frames of a video that are searched together for static text. Every other one is also searched by itself."""
 
-_STROKE = 7
-_LOWEST = 5
-_HIGHEST = 24
-"""In pixels: strokes and the gaps between letters are narrower than the first; words are between the others in height.
-Larger letters are found in the halved picture."""
+_MAX_STROKE_WIDTH = 7
+"""Strokes, and the gaps between letters, are narrower than this many pixels."""
 
-_SMALLEST = 96
-"""Pixels of the shorter side below which a picture is not halved: whole objects would pass for letters."""
+_MIN_WORD_HEIGHT = 5
+_MAX_WORD_HEIGHT = 24
+"""Range of word heights in pixels. Larger text is found at the coarser levels of an image pyramid."""
 
-_CONTRAST = 50
-_SHARP = 25
-"""In grey values: least contrast of a letter; least mean step along the rows of a word, unless its ground is plain."""
+_MIN_PYRAMID_SIDE = 96
+"""The pyramid ends at this shorter side, in pixels. Below it, whole objects would look like letters."""
 
-_PLAIN = 0.03
-_CLUTTERED = 0.2
-"""Contrast above and below a word, as a share of its own: of a plain ground, and the most that is accepted."""
+_MIN_CONTRAST = 50
+"""Minimum contrast of a letter, in grey values."""
 
-_ALIKE = 0.4
-"""A frame shows a passing text if it holds this share of its pattern, as a clock does whose digits change."""
+_MIN_SHARPNESS = 25
+"""Minimum mean horizontal gradient within a word, in grey values. It is not required on a plain background."""
+
+_PLAIN_CLUTTER = 0.03
+"""Clutter below which a background is plain. Clutter is the contrast above and below a word, relative to its own."""
+
+_MAX_CLUTTER = 0.2
+
+_MIN_TEMPLATE_MATCH = 0.4
+"""Normalised correlation with its template from which a frame shows a transient text. It lets clock digits change."""
 
 
 @dataclass(frozen=True, eq=False)
-class _Line:
+class _TextLine:
     """A line of text in a video.
 
     Attributes:
-        box: where it is.
-        look: its pixels [h,w,3] less their mean, by which frames that show it are told; None if it stays throughout.
+        box: its bounding box.
+        template: its zero-mean pixels [h,w,3], which identify the frames that show it; None if all frames do.
     """
 
     box: Box
-    look: Array | None = None
+    template: Array | None = None
 
-    def is_in(self, image: Array) -> bool:
+    def is_visible_in(self, image: Array) -> bool:
         """Whether a frame [H,W,3] shows it."""
         patch = self.box.cut_image(image)
-        if self.look is None or self.look.shape != patch.shape:
+        if self.template is None or self.template.shape != patch.shape:
             return True
-        return bool(np.vdot(self.look, patch) >= _ALIKE * np.vdot(self.look, self.look))
+        return bool(np.vdot(self.template, patch) >= _MIN_TEMPLATE_MATCH * np.vdot(self.template, self.template))
 
 
 @dataclass(frozen=True)
 class Text:
     """The lines of text in a video."""
 
-    lines: tuple[_Line, ...] = ()
+    lines: tuple[_TextLine, ...] = ()
 
     @staticmethod
     def find(images: Sequence[Array]) -> Text:
-        """Find the text in some frames [H,W,3]: what all show, however busy its ground, and what one shows."""
-        alike = [image for image in images if image.shape == images[0].shape]
-        lasting = _find_lines(functools.reduce(np.minimum, alike), functools.reduce(np.maximum, alike), _CLUTTERED)
-        lines = [_Line(line.box) if all(map(line.is_in, alike)) else line for line in lasting]
-        for image in images[::2] if len(images) > 1 else ():
-            rest = Text(tuple(lines)).black_out(image)
-            lines += _find_lines(rest, rest, _CLUTTERED / 2)  # each search may err, so these are stricter
+        """Find the text in sample frames [H,W,3]: static text, even on a busy background, and transient text."""
+        same_size = [image for image in images if image.shape == images[0].shape]
+        darkest = functools.reduce(np.minimum, same_size)
+        brightest = functools.reduce(np.maximum, same_size)
+        static_lines = _find_lines(darkest, brightest, _MAX_CLUTTER)
+        lines = [_TextLine(line.box) if all(map(line.is_visible_in, same_size)) else line for line in static_lines]
+        if len(images) > 1:
+            for image in images[::2]:
+                remainder = Text(tuple(lines)).black_out(image)
+                # Each further search may add false positives, so these use a stricter limit.
+                lines += _find_lines(remainder, remainder, _MAX_CLUTTER / 2)
         return Text(tuple(lines))
 
     def black_out(self, image: Array) -> Array:
         """Return a copy of a frame [H,W,3] without the lines that it shows."""
-        shown = image.copy()
+        redacted = image.copy()
         for line in self.lines:
-            if line.is_in(image):
-                line.box.cut_image(shown)[:] = 0
-        return shown
+            if line.is_visible_in(image):
+                line.box.cut_image(redacted)[:] = 0
+        return redacted
 
 
-class _Hidden(NamedTuple):
+class _RedactionOptions(NamedTuple):
     original: Source
     text: Text
 
 
 def iterate_shown(case: Case, frames: Sequence[int]) -> Iterator[Array]:
-    """Yield frames [H,W,3] of a case's video for a picture, with its text blacked out. DataError: one is unreadable."""
+    """Yield frames [H,W,3] of a case's video for display, with text blacked out. An unreadable one is a DataError."""
     return map(_find_text(case).black_out, read_in_order(case.streams["video"], frames))
 
 
@@ -117,19 +125,21 @@ def hide_text(case: Case) -> Case:
     text = _find_text(case)
     if not text.lines:
         return case
-    hidden = replace(source, reader=f"{__name__}:read_hidden", options=_Hidden(source, text))
-    return replace(case, streams={**case.streams, "video": hidden})
+    redacted_source = replace(source, reader=f"{__name__}:read_hidden", options=_RedactionOptions(source, text))
+    return replace(case, streams={**case.streams, "video": redacted_source})
 
 
 def read_hidden(source: Source, frames: Sequence[int]) -> Array:
     """Read the frames of a video that `hide_text` has returned."""
     original, text = source.options
-    return stacked(((places, text.black_out(image)) for places, image in each_image(original, frames)), len(frames))
+    return stacked(
+        ((positions, text.black_out(image)) for positions, image in each_image(original, frames)), len(frames)
+    )
 
 
 def _find_text(case: Case) -> Text:
     source = case.streams["video"]
-    frames = tuple(sorted({round(place) for place in np.linspace(0, case.frames - 1, _SAMPLES)}))
+    frames = tuple(sorted({round(position) for position in np.linspace(0, case.frames - 1, _NUM_SAMPLED_FRAMES)}))
     return _find_in_video(source, frames, FileVersion.of_frames(source.paths, case.frames, frames))
 
 
@@ -142,35 +152,38 @@ def _find_in_video(source: Source, frames: tuple[int, ...], files: tuple[FileVer
     return Text.find(samples or list(read_images(source, [0])))
 
 
-def _find_lines(darkest: Array, brightest: Array, most_clutter: float) -> Iterator[_Line]:
+def _find_lines(darkest: Array, brightest: Array, max_clutter: float) -> Iterator[_TextLine]:
     """Yield the lines of coloured, white and dark letters, given the extremes of each pixel over time [H,W,3]."""
     coloured = functools.reduce(cv2.max, cv2.split(darkest))
     white = functools.reduce(cv2.min, cv2.split(darkest))
     dark = cv2.bitwise_not(functools.reduce(cv2.min, cv2.split(brightest)))
-    for picture in (coloured, dark) if np.array_equal(coloured, white) else (coloured, white, dark):
-        for halvings in range(max(1, (min(picture.shape) // _SMALLEST).bit_length())):
-            reduced = np.asarray(Image.fromarray(picture).reduce(2**halvings))
-            for small in _find_bright_lines(reduced, most_clutter):
-                box = Box(*(side * 2**halvings for side in small))
-                patch = box.cut_image(brightest if picture is dark else darkest).astype(np.float32)
-                yield _Line(box, patch - patch.mean((0, 1)))
+    is_grey = np.array_equal(coloured, white)
+    channels = (coloured, dark) if is_grey else (coloured, white, dark)  # in each, the letters of its kind are bright
+    for channel in channels:
+        num_levels = max(1, (min(channel.shape) // _MIN_PYRAMID_SIDE).bit_length())
+        for halvings in range(num_levels):
+            reduced = np.asarray(Image.fromarray(channel).reduce(2**halvings))
+            for reduced_box in _find_bright_lines(reduced, max_clutter):
+                box = Box(*(side * 2**halvings for side in reduced_box))
+                patch = box.cut_image(brightest if channel is dark else darkest).astype(np.float32)
+                yield _TextLine(box, patch - patch.mean((0, 1)))
 
 
-def _find_bright_lines(picture: Array, most_clutter: float) -> Iterator[Box]:
-    """Yield a box around each word of a grey picture, with the strokes that go on in its line, such as initials."""
-    ink = cv2.morphologyEx(picture, cv2.MORPH_TOPHAT, np.ones((_STROKE, _STROKE), np.uint8))
-    peak = cv2.dilate(ink, np.ones((2 * _STROKE + 1, 2 * _STROKE + 1), np.uint8))
-    strokes = (ink > peak // 2) & (peak > _CONTRAST)
-    for start, first_row, width, height in _list_boxes(_join(strokes, _STROKE)):
-        if not _LOWEST <= height <= _HIGHEST or width < 1.5 * height:
+def _find_bright_lines(image: Array, max_clutter: float) -> Iterator[Box]:
+    """Yield a box around each bright word of a grey image, extended over nearby strokes in its row, like initials."""
+    ink = cv2.morphologyEx(image, cv2.MORPH_TOPHAT, np.ones((_MAX_STROKE_WIDTH, _MAX_STROKE_WIDTH), np.uint8))
+    peak = cv2.dilate(ink, np.ones((2 * _MAX_STROKE_WIDTH + 1, 2 * _MAX_STROKE_WIDTH + 1), np.uint8))
+    strokes = (ink > peak // 2) & (peak > _MIN_CONTRAST)
+    for start, first_row, width, height in _list_boxes(_close_row_gaps(strokes, _MAX_STROKE_WIDTH)):
+        if not _MIN_WORD_HEIGHT <= height <= _MAX_WORD_HEIGHT or width < 1.5 * height:
             continue
         rows = slice(first_row, first_row + height)
         columns = slice(start, start + width)
-        if _is_word(picture, ink, strokes, rows, columns, most_clutter):
+        if _is_word(image, ink, strokes, rows, columns, max_clutter):
             contrast = np.median(ink[rows, columns][strokes[rows, columns]])
             is_inked = (ink[rows] > contrast / 2).sum(0, keepdims=True) >= height / 3
             is_inked[:, columns] = True
-            runs = cv2.connectedComponents(_join(is_inked, 2 * height + 1).view(np.uint8))[1][0]
+            runs = cv2.connectedComponents(_close_row_gaps(is_inked, 2 * height + 1).view(np.uint8))[1][0]
             line = np.flatnonzero(runs == runs[columns.start])
             margin = height // 3 + 1
             top = max(0, rows.start - margin)
@@ -178,31 +191,33 @@ def _find_bright_lines(picture: Array, most_clutter: float) -> Iterator[Box]:
             yield Box(top, left, rows.stop + margin - top, int(line[-1]) + 1 + 2 * margin - left)
 
 
-def _list_boxes(found: Bools) -> list[Sequence[int]]:
-    """Return left, top, width and height of each connected piece, also of one that lies within another."""
-    contours, links = cv2.findContours(found.view(np.uint8), cv2.RETR_CCOMP, cv2.CHAIN_APPROX_SIMPLE)
-    outer = np.flatnonzero(links[0, :, 3] < 0).tolist() if contours else []  # the others surround holes
-    return [cv2.boundingRect(contours[place]) for place in outer]
+def _list_boxes(mask: Bools) -> list[Sequence[int]]:
+    """Return left, top, width and height of each connected component, including those nested in another."""
+    contours, hierarchy = cv2.findContours(mask.view(np.uint8), cv2.RETR_CCOMP, cv2.CHAIN_APPROX_SIMPLE)
+    outer = np.flatnonzero(hierarchy[0, :, 3] < 0).tolist() if contours else []  # the others surround holes
+    return [cv2.boundingRect(contours[index]) for index in outer]
 
 
-def _join(found: Bools, gap: int) -> Bools:
+def _close_row_gaps(mask: Bools, gap: int) -> Bools:
     """Close the gaps in each row that are narrower than an odd number of pixels."""
-    return cv2.morphologyEx(found.view(np.uint8), cv2.MORPH_CLOSE, np.ones((1, gap), np.uint8)).view(bool)
+    return cv2.morphologyEx(mask.view(np.uint8), cv2.MORPH_CLOSE, np.ones((1, gap), np.uint8)).view(bool)
 
 
-def _is_word(picture: Array, ink: Array, strokes: Bools, rows: slice, columns: slice, most_clutter: float) -> bool:
-    """Whether a group of strokes looks like letters. ``ink`` is how far each pixel stands out from its ground."""
-    own = strokes[rows, columns]
-    if np.count_nonzero(2 * own.sum(0) >= len(own)) / own.shape[1] < 0.05:  # few strokes are upright, as in an ECG
+def _is_word(image: Array, ink: Array, strokes: Bools, rows: slice, columns: slice, max_clutter: float) -> bool:
+    """Return whether a group of strokes looks like letters. ``ink`` is the top-hat image: each pixel's contrast."""
+    word_strokes = strokes[rows, columns]
+    vertical_fraction = np.count_nonzero(2 * word_strokes.sum(0) >= len(word_strokes)) / word_strokes.shape[1]
+    if vertical_fraction < 0.05:  # as in an ECG trace
         return False
-    crossings = statistics.median(((own[:, 1:] > own[:, :-1]).sum(1) + own[:, 0]).tolist())
-    if crossings < max(3, 0.7 * own.shape[1] / own.shape[0]):
+    strokes_per_row = (word_strokes[:, 1:] > word_strokes[:, :-1]).sum(1) + word_strokes[:, 0]
+    crossings = statistics.median(strokes_per_row.tolist())
+    if crossings < max(3, 0.7 * word_strokes.shape[1] / word_strokes.shape[0]):
         return False
     above = ink[max(0, rows.start - 3) : rows.start, columns]
     below = ink[rows.stop : rows.stop + 3, columns]
-    beside = np.concatenate([above, below])
-    clutter = beside.sum() / max(1, beside.size) / np.percentile(ink[rows, columns][own], 75)
-    if clutter < _PLAIN:
+    surroundings = np.concatenate([above, below])
+    clutter = surroundings.sum() / max(1, surroundings.size) / np.percentile(ink[rows, columns][word_strokes], 75)
+    if clutter < _PLAIN_CLUTTER:
         return True
-    is_sharp = np.abs(np.diff(picture[rows, columns].astype(int))).mean() > _SHARP
-    return bool(is_sharp and crossings >= 4 and clutter < most_clutter and above.size and below.size)
+    is_sharp = np.abs(np.diff(image[rows, columns].astype(int))).mean() > _MIN_SHARPNESS
+    return bool(is_sharp and crossings >= 4 and clutter < max_clutter and above.size and below.size)

@@ -1,7 +1,7 @@
-"""Read a video at a model's rate of analysis (``clip.rate``), and give the answers back for all of its frames.
+"""Temporal subsampling of a video to a model's frame rate (``clip.rate``), and upsampling of the predictions.
 
-Time is divided into ticks of 1 / rate seconds, and the first frame of each tick is analysed. That takes no knowledge of
-later frames, so a stream chooses the same ones. A video that is slower than the rate keeps all its frames.
+Time is divided into ticks of 1 / rate seconds, and the first frame of each tick is analysed. This rule is causal, so
+streaming selects the same frames. A video that is slower than the rate keeps all its frames.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,8 +16,9 @@ from medvid_core.cases import Case, Source, replace_fields
 from medvid_core.data.readers import THINNED
 from medvid_core.models.info import USUAL_FPS, ModelInfo
 
-_JITTER_S, _JITTER_TICKS = 0.0149, 0.449
-"""Time stamps jitter, so a frame that is early by no more than both of these belongs to the next tick.
+_JITTER_S = 0.0149
+_JITTER_TICKS = 0.449
+"""Timestamps jitter, so a frame that is early by no more than both of these belongs to the next tick.
 
 They are no round numbers, so that no usual frame rate puts a frame on the border.
 """
@@ -46,7 +47,7 @@ class Thinning:
 
     Attributes:
         times_s: when each frame of the video was taken, [T].
-        kept: the numbers of the analysed frames, rising, [n].
+        kept: the indices of the analysed frames, increasing, [n].
     """
 
     times_s: Floats
@@ -62,7 +63,7 @@ class Thinning:
 
     @property
     def keeps_all(self) -> bool:
-        """Whether no frame is left out."""
+        """Whether no frame is skipped."""
         return len(self.kept) == len(self.times_s)
 
     def apply(self, video: Case) -> Case:
@@ -75,8 +76,12 @@ class Thinning:
             streams=self.thin_streams(video.streams),
             fps=video.fps and video.fps * len(self.kept) / video.frames,
             times_s=tuple(self.times_s[self.kept].tolist()) if video.fps or video.times_s else (),
-            source_frames=tuple(video.source_frames[n] if video.source_frames else n for n in self.kept.tolist()),
-            frame_targets={name: self._thin_labels(np.array(labels)) for name, labels in video.frame_targets.items()},
+            source_frames=tuple(
+                video.source_frames[index] if video.source_frames else index for index in self.kept.tolist()
+            ),
+            frame_targets={
+                name: self._subsample_labels(np.array(labels)) for name, labels in video.frame_targets.items()
+            },
             labelled=None,
             model_labelled=(),
             points={},
@@ -84,32 +89,33 @@ class Thinning:
 
     def thin_streams(self, streams: Mapping[str, Source]) -> dict[str, Source]:
         """Return sources that hold only the analysed frames. Masks are dropped."""
-        thinned = {name: source for name, source in streams.items() if name != "mask"}
+        subsampled = {name: source for name, source in streams.items() if name != "mask"}
         kept = tuple(self.kept.tolist())
-        for name, source in thinned.items():
-            if source.reader and name != "fan":  # a fan mask is one picture for all frames
+        for name, source in subsampled.items():
+            if source.reader and name != "fan":  # a fan mask is one image for all frames
                 has_file_per_frame = len(source.paths) == len(self.times_s)
                 paths = tuple(source.paths[frame] for frame in kept) if has_file_per_frame else source.paths
                 wrapped = replace(source, reader=THINNED, options=(source, kept))
-                thinned[name] = replace(source if source.reader == "frames" else wrapped, paths=paths)
-        return thinned
+                subsampled[name] = replace(source if source.reader == "frames" else wrapped, paths=paths)
+        return subsampled
 
     def restore(self, values: Tensor, looks_ahead: bool = True) -> Tensor:
-        """Turn values [n,...] into those of all frames [T,...]: interpolated in time, or else held until the next."""
+        """Upsample values [n,...] to all frames [T,...]: linearly in time if ``looks_ahead``, else by repetition."""
         if self.keeps_all:
             return values
-        places = torch.from_numpy(self._locate(np.arange(len(self.times_s))))
-        before, after = values[places.long()], values[places.ceil().long()]
-        shares = places.frac().to(values).reshape(-1, *[1] * (values.ndim - 1))
-        return before.lerp(after, shares) if looks_ahead else before
+        positions = torch.from_numpy(self._locate(np.arange(len(self.times_s))))
+        before = values[positions.long()]
+        after = values[positions.ceil().long()]
+        weights = positions.frac().to(values).reshape(-1, *[1] * (values.ndim - 1))
+        return before.lerp(after, weights) if looks_ahead else before
 
     def _locate(self, frames: Integers) -> Floats:
-        """Return where frames lie among the analysed ones: 2.5 is halfway from the third to the fourth."""
+        """Return the fractional positions of frames among the analysed ones: 2.5 is halfway from index 2 to 3."""
         return np.interp(self.times_s[frames], self.times_s[self.kept], np.arange(len(self.kept)))
 
-    def _thin_labels(self, labels: Floats) -> tuple[float, ...]:
+    def _subsample_labels(self, labels: Floats) -> tuple[float, ...]:
         """Give each analysed frame its own label or, if it has none, one of the frames to which it is the nearest."""
-        known = np.flatnonzero(~np.isnan(labels))
+        labelled_frames = np.flatnonzero(~np.isnan(labels))
         nearby = np.full(len(self.kept), np.nan)
-        nearby[self._locate(known).round().astype(int)] = labels[known]
+        nearby[self._locate(labelled_frames).round().astype(int)] = labels[labelled_frames]
         return tuple(np.where(np.isnan(labels[self.kept]), nearby, labels[self.kept]).tolist())

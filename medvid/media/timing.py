@@ -1,4 +1,4 @@
-"""From the time stamps of a video to its frame rate and, if that varies, the time of each frame."""
+"""Infer a video's frame rate from its timestamps and, if the rate is variable, the time of each frame."""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -13,20 +13,24 @@ if TYPE_CHECKING:
 UNKNOWN = -(1 << 63)
 """FFmpeg's own value for a missing time stamp."""
 
-_COARSEST_S = 0.01  # GIF counts in hundredths of a second
-_JITTER = 0.05  # of the interval between frames
-_MISPLACED = 2.5  # intervals: a program stream stamps its packets, and FFmpeg may take the wrong frame for one
-_JUMP_S = 10.0  # FFmpeg's threshold for a new start of the clock in MPEG streams
-_FASTEST = 50_000  # frames per second, above those of high-speed laryngoscopy
-_REORDERED = 4  # a cut leaves gaps among this many last frames, which are stored in another order
+_COARSEST_TICK_S = 0.01  # GIF counts in hundredths of a second
+_MAX_JITTER = 0.05  # as a fraction of the frame interval
+_MAX_MISPLACEMENT = 2.5  # intervals: a program stream stamps its packets, and FFmpeg may take the wrong frame for one
+_MIN_JUMP_S = 10.0  # FFmpeg's threshold for a new start of the clock in MPEG streams
+_MAX_FPS = 50_000  # frames per second, above those of high-speed laryngoscopy
+_REORDER_DEPTH = 4  # a cut leaves gaps among this many last frames, which are stored in another order
 
-_GAPS = (
+_DROPPED_FRAMES_NOTE = (
     "frames are missing from an otherwise constant frame rate, though the file shows no damage: they were dropped "
     "in recording, or lost before it was copied. The others keep their times; frame numbers count only those present"
 )
-_JUMPS = "the clock of the video jumps, as in joined files: its parts are taken to follow each other without a pause"
-_NO_RATE = "the video states an impossible frame rate, so its times are unknown. Give the rate in a table's column fps"
-_CLOCK_RATE = (
+_CLOCK_JUMPS_NOTE = (
+    "the clock of the video jumps, as in joined files: its parts are taken to follow each other without a pause"
+)
+_IMPOSSIBLE_RATE_NOTE = (
+    "the video states an impossible frame rate, so its times are unknown. Give the rate in a table's column fps"
+)
+_CLOCK_RATE_NOTE = (
     "the video states 1000 frames a second or more, one for each tick of its clock, as files without true times do. "
     "Unless it is from a high-speed camera, give the rate in a table's column fps"
 )
@@ -41,91 +45,113 @@ class Timing(NamedTuple):
 
 
 def timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], container: str) -> Timing:
-    """Return when the frames of a video were taken. Rounded time stamps do not make a rate variable.
+    """Return the frame rate, and the frame times if it is variable. Rounded timestamps do not make a rate variable.
 
     Args:
-        stamps: of the frames in the order in which they are shown; some or all may be `UNKNOWN`.
-        tick_s: their unit.
-        rates: what the header states, the most trusted first. A rate counts only if the stamps agree with it.
-        container: FFmpeg's name for it.
+        stamps: the timestamps in presentation order; some or all may be `UNKNOWN`.
+        tick_s: their unit, in seconds.
+        rates: the frame rates in the header, the most trusted first. A rate is used only if the stamps agree with it.
+        container: FFmpeg's name of the container format.
     """
-    ticks, jumps = _rising(stamps, tick_s, restarts=container in ("mpeg", "mpegts"))
-    notes = [_JUMPS] if jumps else []
+    ticks, has_jumps = _repair_timestamps(stamps, tick_s, restarts=container in ("mpeg", "mpegts"))
+    notes = [_CLOCK_JUMPS_NOTE] if has_jumps else []
     if ticks is None:
         rate = rates[0] if rates else None
-        return Timing(None, (), (_NO_RATE,)) if rate and rate > _FASTEST else Timing(rate)
-    times, steps = ticks * tick_s, np.diff(ticks)
-    numbers, step_s = np.arange(len(times)), float(times[-1]) / len(steps)
-    grain_s = max(0.001, int(np.gcd.reduce(steps.round().astype(np.int64))) * tick_s)
-    rounding_s = grain_s if grain_s <= min(1.001 * _COARSEST_S, step_s / 2) else 0.0
-    slack_s = 0.999 * max(rounding_s, (_MISPLACED if container == "mpeg" else _JITTER) * step_s)
+        return Timing(None, (), (_IMPOSSIBLE_RATE_NOTE,)) if rate and rate > _MAX_FPS else Timing(rate)
+    times = ticks * tick_s
+    intervals = np.diff(ticks)
+    indices = np.arange(len(times))
+    mean_interval_s = float(times[-1]) / len(intervals)
+    # A frame may deviate from a constant rate by the rounding of the timestamps, or by their usual jitter.
+    resolution_s = max(0.001, int(np.gcd.reduce(intervals.round().astype(np.int64))) * tick_s)
+    rounding_s = resolution_s if resolution_s <= min(1.001 * _COARSEST_TICK_S, mean_interval_s / 2) else 0.0
+    jitter_s = (_MAX_MISPLACEMENT if container == "mpeg" else _MAX_JITTER) * mean_interval_s
+    tolerance_s = 0.999 * max(rounding_s, jitter_s)
 
-    def fits(rate: float, slack: float) -> bool:
-        return bool(np.abs(times - numbers / rate).max() < slack)
+    def fits(rate: float, max_error_s: float) -> bool:
+        return bool(np.abs(times - indices / rate).max() < max_error_s)
 
-    exact = [rate for rate in rates if fits(rate, max(slack_s, 0.999 * min(tick_s, 0.001)))]
-    near = [rate for rate in rates if math.isclose(rate * step_s, 1, rel_tol=2e-3)]
-    rate = next(iter(exact + near), float(f"{1 / step_s:.12g}"))
-    if rate > _FASTEST:
-        return Timing(None, (), (_NO_RATE,))
-    if exact or fits(1 / step_s, slack_s):
-        ticking = ticks[-1] == len(steps) and (round(rate) == 1000 if container == "avi" else rate >= 1000)
-        return Timing(rate, (), (*notes, _CLOCK_RATE) if ticking else tuple(notes))
-    multiples = steps[:-_REORDERED] / np.median(steps)
-    whole = multiples.round()
-    if (whole > 1).any() and np.mean(whole == 1) >= 0.75 and (abs(multiples - whole) < 0.1 * whole).all():
-        notes.append(_GAPS)
+    exact_rates = [rate for rate in rates if fits(rate, max(tolerance_s, 0.999 * min(tick_s, 0.001)))]
+    close_rates = [rate for rate in rates if math.isclose(rate * mean_interval_s, 1, rel_tol=2e-3)]
+    measured_rate = float(f"{1 / mean_interval_s:.12g}")
+    rate = next(iter(exact_rates + close_rates), measured_rate)
+    if rate > _MAX_FPS:
+        return Timing(None, (), (_IMPOSSIBLE_RATE_NOTE,))
+    if exact_rates or fits(1 / mean_interval_s, tolerance_s):  # a constant rate
+        is_one_frame_per_tick = ticks[-1] == len(intervals)
+        is_clock_rate = round(rate) == 1000 if container == "avi" else rate >= 1000
+        if is_one_frame_per_tick and is_clock_rate:
+            notes.append(_CLOCK_RATE_NOTE)
+        return Timing(rate, (), tuple(notes))
+    # Dropped frames show as intervals that are whole multiples of the median one.
+    multiples = intervals[:-_REORDER_DEPTH] / np.median(intervals)
+    rounded = multiples.round()
+    if (rounded > 1).any() and np.mean(rounded == 1) >= 0.75 and (abs(multiples - rounded) < 0.1 * rounded).all():
+        notes.append(_DROPPED_FRAMES_NOTE)
     return Timing(rate, tuple(times.tolist()), tuple(notes))
 
 
-def clocked(frames: Iterable[VideoFrame], tick_s: float, rate: float) -> Iterator[tuple[VideoFrame, float]]:
-    """Yield the frames of an MPEG stream with their times, without looking ahead; a jump counts as a usual interval."""
-    usual = 1 / (rate * tick_s)
-    ticks, start = -usual, None
+def attach_times(frames: Iterable[VideoFrame], tick_s: float, rate: float) -> Iterator[tuple[VideoFrame, float]]:
+    """Yield the frames of an MPEG stream with their times in seconds, causally. A clock jump counts as one interval."""
+    interval_ticks = 1 / (rate * tick_s)
+    ticks = -interval_ticks
+    start = None
     for frame in frames:
-        if frame.pts is not None and start is not None and 0 < frame.pts - start - ticks <= _JUMP_S / tick_s:
+        if frame.pts is not None and start is not None and 0 < frame.pts - start - ticks <= _MIN_JUMP_S / tick_s:
             ticks = frame.pts - start
         else:
-            ticks += usual
+            ticks += interval_ticks
             start = start if frame.pts is None else frame.pts - ticks
         yield frame, ticks * tick_s
 
 
-def _rising(stamps: Sequence[int], tick_s: float, restarts: bool) -> tuple[npt.NDArray[np.float64] | None, bool]:
-    """Return stamps that rise from 0, None if there are too few; and whether the clock jumps, if it ``restarts``.
+def _repair_timestamps(
+    stamps: Sequence[int], tick_s: float, restarts: bool
+) -> tuple[npt.NDArray[np.float64] | None, bool]:
+    """Return increasing timestamps from 0 (None if too few are usable), and whether the clock jumps.
 
-    Frames without a stamp of their own are spread evenly between their neighbours.
+    Missing and non-increasing timestamps are interpolated. If the format's clock ``restarts`` where files were joined,
+    each jump is replaced by the median interval.
     """
-    given = np.asarray(stamps, np.int64)
-    numbers = np.flatnonzero(given != UNKNOWN)
-    known = given[numbers].astype(np.float64)
-    if not restarts or (np.diff(known) < 0).sum() > max(2, len(known) / 10):  # stamps in the order of decoding
-        known = np.sort(known)
-    apart = np.diff(numbers)
-    steps = np.diff(known) / apart
-    if not tick_s or not (steps > 0).any():
+    all_stamps = np.asarray(stamps, np.int64)
+    indices = np.flatnonzero(all_stamps != UNKNOWN)
+    valid_stamps = all_stamps[indices].astype(np.float64)
+    # Many decreasing steps mean that the stamps are in decoding order.
+    if not restarts or (np.diff(valid_stamps) < 0).sum() > max(2, len(valid_stamps) / 10):
+        valid_stamps = np.sort(valid_stamps)
+    index_gaps = np.diff(indices)
+    intervals = np.diff(valid_stamps) / index_gaps
+    if not tick_s or not (intervals > 0).any():
         return None, False
-    usual = float(np.median(steps[steps > 0]))
-    jumps = restarts & ((steps < -_MISPLACED * usual) | (steps > max(_JUMP_S / tick_s, 10 * usual)))
-    jumps = np.convolve(jumps, np.ones(2 * _REORDERED + 1))[_REORDERED:-_REORDERED] > 0  # stamps near one are guesses
-    known = np.append(0, np.cumsum(np.where(jumps, usual * apart, np.diff(known))))
-    own = np.append(True, np.diff(np.maximum.accumulate(known)) > 0)
-    numbers, known, every = numbers[own], known[own], np.arange(len(given))
-    outside = every - every.clip(numbers[0], numbers[-1])
-    ticks = np.interp(every, numbers, known) + usual * outside
-    return ticks - ticks[0], bool(jumps.any())
+    median_interval = float(np.median(intervals[intervals > 0]))
+    is_backward_jump = intervals < -_MAX_MISPLACEMENT * median_interval
+    is_forward_jump = intervals > max(_MIN_JUMP_S / tick_s, 10 * median_interval)
+    is_jump = restarts & (is_backward_jump | is_forward_jump)
+    # The stamps near a jump are FFmpeg's guesses, so they are replaced too.
+    is_near_jump = np.convolve(is_jump, np.ones(2 * _REORDER_DEPTH + 1))[_REORDER_DEPTH:-_REORDER_DEPTH] > 0
+    steps = np.where(is_near_jump, median_interval * index_gaps, np.diff(valid_stamps))
+    valid_stamps = np.append(0, np.cumsum(steps))
+    is_increasing = np.append(True, np.diff(np.maximum.accumulate(valid_stamps)) > 0)
+    indices = indices[is_increasing]
+    valid_stamps = valid_stamps[is_increasing]
+    all_indices = np.arange(len(all_stamps))
+    frames_outside = all_indices - all_indices.clip(indices[0], indices[-1])  # before the first or after the last stamp
+    ticks = np.interp(all_indices, indices, valid_stamps) + median_interval * frames_outside
+    return ticks - ticks[0], bool(is_near_jump.any())
 
 
-def find_slowing(tags: Mapping[str, str], fps: float | None, times_s: Sequence[float]) -> float:
-    """Return by which factor a video plays slower than Android has taken it; 1 if it plays at its true pace.
+def find_slow_motion_factor(tags: Mapping[str, str], fps: float | None, times_s: Sequence[float]) -> float:
+    """Return the factor by which an Android slow-motion or time-lapse video plays slower than real time; else 1.
 
-    Ordinary videos have this tag too. In dim light they fall short of its rate, so their quickest frames count.
+    Ordinary videos have the capture-rate tag too. In dim light they fall short of it, so the shortest intervals count.
     """
     try:
-        taken_fps = float(tags.get("com.android.capture.fps", ""))
+        capture_fps = float(tags.get("com.android.capture.fps", ""))
     except ValueError:
         return 1.0
-    if not fps or not 0 < taken_fps < math.inf:
+    if not fps or not 0 < capture_fps < math.inf:
         return 1.0
-    quickest_s = float(np.quantile(np.diff(times_s), 0.1)) if len(times_s) > 1 else 1 / fps
-    return taken_fps / fps if taken_fps * quickest_s >= 1.5 or taken_fps <= fps / 3 else 1.0
+    shortest_interval_s = float(np.quantile(np.diff(times_s), 0.1)) if len(times_s) > 1 else 1 / fps
+    is_slow_motion = capture_fps * shortest_interval_s >= 1.5
+    is_time_lapse = capture_fps <= fps / 3
+    return capture_fps / fps if is_slow_motion or is_time_lapse else 1.0

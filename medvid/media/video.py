@@ -1,8 +1,8 @@
-"""Video files through PyAV (FFmpeg's libraries): exact frame numbers, only the wanted frames converted.
+"""The reader for video files, based on PyAV (FFmpeg). It is frame-accurate, and converts only the requested frames.
 
-Frame ``t`` is the t-th picture in presentation order. The frames of a file are listed once per process, see
-`medvid.media.containers`; a wanted frame is then reached from the nearest keyframe before it, or from where
-the last read ended. A frame decoded from damaged data is an error, never a picture: FFmpeg would conceal the damage.
+Frame ``t`` is the t-th frame in presentation order. The frames of a file are indexed once per process, see
+`medvid.media.containers`; a requested frame is then decoded from the nearest keyframe before it, or from where the last
+read ended. A frame with damaged data raises an error, whereas FFmpeg by itself would conceal the damage.
 
 A function that takes a path raises a `DataError` if the file is missing, damaged, no video, or without a frame.
 """
@@ -22,63 +22,65 @@ from av.video.reformatter import Colorspace, VideoReformatter
 
 from medvid.audience import for_commands, name_file
 from medvid.media.containers import (
-    BARE,
-    check_whole,
-    clock_of,
+    ELEMENTARY_FORMATS,
+    check_container_intact,
+    count_decoding_threads,
     count_frames,
     decode,
-    decoding_threads,
-    frame_rate,
-    has_several,
-    is_guessed,
+    has_guessed_timestamps,
+    has_several_videos,
+    inspect_container,
     list_frames,
-    named,
-    opened,
-    remedy,
-    state,
-    too_short,
+    make_truncation_error,
+    open_video,
+    read_frame_rate,
+    read_timestamps,
+    suggest_repair,
+    translate_ffmpeg_errors,
 )
-from medvid.media.cursors import close_all, cursor_at
-from medvid.media.damage import State
-from medvid.media.files import BLOCK, BLOCKS, FileVersion, check_range
-from medvid.media.frames import TINT
+from medvid.media.cursors import borrow_cursor, close_idle_cursors
+from medvid.media.damage import Integrity
+from medvid.media.files import HASHED_BLOCK_BYTES, NUM_HASHED_BLOCKS, FileVersion, check_range
+from medvid.media.frames import MAX_CHROMA_NOISE
 from medvid.media.held import get_held_frames
-from medvid.media.timing import clocked, find_slowing, timing
+from medvid.media.timing import attach_times, find_slow_motion_factor, timing
 from medvid_core.data.cases import Array, Stamps
 from medvid_core.data.readers.info import CineInfo, places_of, stacked
 from medvid_core.data.readers.masks import LEAST_WHITE, grey_if_equal
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
 
-_MOST_OBLONG = 8
+_MAX_PIXEL_ASPECT = 8
 """No device records pixels whose sides differ by more than this factor."""
 
-_SMALL = 2**20
+_MAX_SINGLE_THREAD_PIXELS = 2**20
 """Frames of up to this many pixels are converted by one thread sooner than by several."""
 
-_OTHER_MATRICES = frozenset((8, 11, 12, 13, 14, 15, 16, 17))
+_UNSUPPORTED_MATRICES = frozenset((8, 11, 12, 13, 14, 15, 16, 17))
 """The colour matrices of ITU-T H.273 that FFmpeg cannot convert, such as YCgCo and ICtCp."""
-_USUAL_MATRICES = frozenset((0, 1, 2, 4, 5, 6, 7, 9))
+_SUPPORTED_MATRICES = frozenset((0, 1, 2, 4, 5, 6, 7, 9))
 _BT2020_CONSTANT_LUMINANCE = 10
 
-_SEVERAL = "the file holds several videos, and the first is read"
-_UNFINISHED = (
+_SEVERAL_VIDEOS_NOTE = "the file holds several videos, and the first is read"
+_UNFINISHED_NOTE = (
     "the recording was never finished, or other data follow it: the file does not say whether it is truncated or its "
     "end is damaged"
 )
-_BARE = "the video is a bare stream, without a container that would show whether frames are lost"
-_SLOW_MOTION = "a tag marks the video as slow motion or time lapse, so its times are those at which the phone took it"
-_NO_ASPECT = "the video states an impossible shape for its pixels; they are taken to be square"
+_ELEMENTARY_STREAM_NOTE = "the video is a bare stream, without a container that would show whether frames are lost"
+_SLOW_MOTION_NOTE = (
+    "a tag marks the video as slow motion or time lapse, so its times are those at which the phone took it"
+)
+_BAD_ASPECT_NOTE = "the video states an impossible shape for its pixels; they are taken to be square"
 
 
 @dataclass(frozen=True)
 class VideoInfo(CineInfo):
-    """What the container says without decoding; frames are counted by decoding if it does not say.
+    """The metadata of a video file, from its container. If that has no frame count, the frames are decoded once.
 
     Attributes:
         lossy: whether the codec changes what it stores.
         exact: whether every 8-bit grey value is kept: a lossless codec merges some if it stores YUV.
-        slowing: by this factor the file plays slower than it was taken. Its rate and times are the true ones.
+        slowing: the factor by which the file plays slower than it was recorded. ``fps`` and times are corrected for it.
     """
 
     lossy: bool = True
@@ -89,48 +91,53 @@ class VideoInfo(CineInfo):
 def probe(path: str) -> VideoInfo:
     """Return the number of frames, their rate or times, and the shape of their pixels.
 
-    Reads the header and the first packets if they tell; else lists all packets, or decodes (MPEG streams).
+    Reads only the header and the first packets if they suffice; else lists all packets, or decodes (MPEG streams).
     """
     return _probe(FileVersion.require(path, "video"))
 
 
 @functools.lru_cache(maxsize=4096)
 def _probe(file: FileVersion) -> VideoInfo:
-    with opened(file.path) as (container, stream):
-        check_whole(container, file.path)
-        stated = frame_rate(stream, file)
-        rates = [float(rate) for rate in (stated, stream.guessed_rate) if rate]
+    with open_video(file.path) as (container, stream):
+        check_container_intact(container, file.path)
+        header_fps = read_frame_rate(stream, file)
+        rates = [float(rate) for rate in (header_fps, stream.guessed_rate) if rate]
         lossy = bool(stream.codec_context.codec.lossy)
-        pixels = stream.codec_context.format  # unknown in raw files of some programs
+        pixel_format = stream.codec_context.format  # unknown in raw files of some programs
         exact = False
-        if not lossy and pixels is not None and (pixels.is_rgb or len(pixels.components) == 1):
-            exact = pixels.components[0].bits <= 8
-        count = count_frames(container, stream, file)
-        if not count:
-            raise _empty(file.path)
-        kind, tick_s = container.format.name, float(stream.time_base or 0)
-        fps, times_s, on_time = timing(clock_of(container, stream, file, count), tick_s, rates, kind)
-        notes: list[Note] = list(on_time)
+        if not lossy and pixel_format is not None and (pixel_format.is_rgb or len(pixel_format.components) == 1):
+            exact = pixel_format.components[0].bits <= 8
+        num_frames = count_frames(container, stream, file)
+        if not num_frames:
+            raise _make_empty_error(file.path)
+        format_name = container.format.name
+        tick_s = float(stream.time_base or 0)
+        fps, times_s, timing_notes = timing(
+            read_timestamps(container, stream, file, num_frames), tick_s, rates, format_name
+        )
+        notes: list[Note] = list(timing_notes)
         aspect = float(stream.sample_aspect_ratio or 1)
-        slowing = find_slowing(container.metadata, fps, times_s)
+        slowing = find_slow_motion_factor(container.metadata, fps, times_s)
         if slowing != 1:
             advice = for_commands(". To overrule that, give the column fps in a manifest")
-            notes.append(Remark("doubt", _SLOW_MOTION + advice, code="slow_motion"))
-        if kind in BARE:
-            notes.append(_BARE)
-        if has_several(container):
-            notes.append(_SEVERAL + for_commands(". To use another: ffmpeg -i IN -map 0:v:1 -c copy OUT"))
-        if kind != "avi" and state(container, file.path) is State.UNFINISHED:
-            notes.append(_UNFINISHED)
-    if not 1 / _MOST_OBLONG <= aspect <= _MOST_OBLONG:
-        notes.append(_NO_ASPECT)
+            notes.append(Remark("doubt", _SLOW_MOTION_NOTE + advice, code="slow_motion"))
+        if format_name in ELEMENTARY_FORMATS:
+            notes.append(_ELEMENTARY_STREAM_NOTE)
+        if has_several_videos(container):
+            notes.append(_SEVERAL_VIDEOS_NOTE + for_commands(". To use another: ffmpeg -i IN -map 0:v:1 -c copy OUT"))
+        if format_name != "avi" and inspect_container(container, file.path) is Integrity.UNFINISHED:
+            notes.append(_UNFINISHED_NOTE)
+    if not 1 / _MAX_PIXEL_ASPECT <= aspect <= _MAX_PIXEL_ASPECT:
+        notes.append(_BAD_ASPECT_NOTE)
         aspect = 1.0
-    if aspect != 1 and _first_frame(file)[1]:
-        aspect = 1 / aspect
+    if aspect != 1:
+        _, is_transposed = _inspect_first_frame(file)
+        if is_transposed:
+            aspect = 1 / aspect
     return VideoInfo(
-        count,
+        num_frames,
         fps and fps * slowing,
-        times_s=Stamps((time_s / slowing for time_s in times_s), stated),
+        times_s=Stamps((time_s / slowing for time_s in times_s), header_fps),
         slowing=slowing,
         lossy=lossy,
         exact=exact,
@@ -140,40 +147,41 @@ def _probe(file: FileVersion) -> VideoInfo:
 
 
 @functools.lru_cache(maxsize=4096)
-def _first_frame(file: FileVersion) -> tuple[tuple[int, int], bool]:
+def _inspect_first_frame(file: FileVersion) -> tuple[tuple[int, int], bool]:
     """Return height and width of the first frame as stored, and whether they are swapped when it is shown."""
-    with opened(file.path) as (container, stream):
+    with open_video(file.path) as (container, stream):
         stream.codec_context.thread_type = "NONE"
         for frame in decode(container, stream, file.path):
-            return (frame.height, frame.width), _orientation(frame)[0]
-    raise _empty(file.path)
+            return (frame.height, frame.width), _read_orientation(frame)[0]
+    raise _make_empty_error(file.path)
 
 
 def frame_times(path: str) -> tuple[float, ...]:
     """Return the time stamp of each frame, in seconds from the first; empty if the container lists no usable ones."""
-    if (info := probe(path)).times_s or info.fps is None:
+    info = probe(path)
+    if info.times_s or info.fps is None:
         return info.times_s
     stamps = list_frames(FileVersion.require(path, "video")).stamps
-    with opened(path) as (container, stream):
+    with open_video(path) as (container, stream):
         if not container.format.name.startswith(("mov,mp4", "matroska", "avi")):  # other clocks may jump
             return ()
-        if stamps and is_guessed(container, stream):  # each stamp is the time of the next frame
+        if stamps and has_guessed_timestamps(container, stream):  # each stamp is the time of the next frame
             stamps = tuple(entry.timestamp for entry in stream.index_entries)
-        unit = float(stream.time_base) / info.slowing if stream.time_base else 0.0
-    return tuple((stamp - stamps[0]) * unit for stamp in stamps) if unit else ()
+        tick_s = float(stream.time_base) / info.slowing if stream.time_base else 0.0
+    return tuple((stamp - stamps[0]) * tick_s for stamp in stamps) if tick_s else ()
 
 
-def _empty(path: str) -> DataError:
-    """The error for a file without a frame."""
-    return DataError(f"The {name_file('video', path)} holds no frames. {remedy(path)}")
+def _make_empty_error(path: str) -> DataError:
+    """Return the error for a file without any frame."""
+    return DataError(f"The {name_file('video', path)} holds no frames. {suggest_repair(path)}")
 
 
 def recording(path: str) -> bytes:
-    """Return a hash of the first pictures as they are stored: the same for copies with a different title."""
+    """Return a hash of the first encoded frames. It identifies a recording, whatever the metadata of its copies."""
     digest = hashlib.sha256()
-    with opened(path) as (container, stream):
-        for packet in itertools.islice(container.demux(stream), BLOCKS):
-            digest.update(bytes(packet)[:: max(1, packet.size // BLOCK)])
+    with open_video(path) as (container, stream):
+        for packet in itertools.islice(container.demux(stream), NUM_HASHED_BLOCKS):
+            digest.update(bytes(packet)[:: max(1, packet.size // HASHED_BLOCK_BYTES)])
     return digest.digest()
 
 
@@ -189,36 +197,36 @@ def read(path: str, frames: Sequence[int]) -> Array:
 
 
 def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
-    """Yield each wanted frame once, in the order of the file: its places among ``frames``, and uint8 [H,W,3].
+    """Yield each requested frame once, in file order: its positions in ``frames``, and its pixels as uint8 [H,W,3].
 
     Raises:
         DataError: also if a frame has neither the size that the header states nor that of the first frame.
     """
-    places = places_of(frames)
-    if not places:
+    positions = places_of(frames)
+    if not positions:
         return
-    wanted = sorted(places)
+    indices = sorted(positions)
     file = FileVersion.require(path, "video")
     reformatter = VideoReformatter()
     shape: tuple[int, ...] | None = None
-    held = get_held_frames()
-    first_decoded = next((number for number in wanted if held.get(file, number) is None), sys.maxsize)
-    with named(path), cursor_at(file, max(0, first_decoded)) as cursor:
+    frame_cache = get_held_frames()
+    first_decoded = next((index for index in indices if frame_cache.get(file, index) is None), sys.maxsize)
+    with translate_ffmpeg_errors(path), borrow_cursor(file, max(0, first_decoded)) as cursor:
         if not cursor.listing.frames:
-            raise _empty(path)
-        check_range(path, wanted, cursor.listing.frames)
-        stated = cursor.listing.size
-        for number in wanted:
-            if (frame := held.get(file, number)) is None:
-                frame = cursor.frame(number)
-                held.offer(file, number, frame)
-            with held.converting:
-                picture = upright(frame, reformatter, f"The {name_file('video', path)}")
-            stored = (frame.height, frame.width)
-            shape = shape or picture.shape
-            if picture.shape != shape or (stored != stated and stored != _first_frame(file)[0]):
-                raise _resized(path, number)
-            yield places[number], picture
+            raise _make_empty_error(path)
+        check_range(path, indices, cursor.listing.frames)
+        header_size = cursor.listing.size
+        for index in indices:
+            if (frame := frame_cache.get(file, index)) is None:
+                frame = cursor.frame(index)
+                frame_cache.offer(file, index, frame)
+            with frame_cache.conversion_lock:
+                image = upright(frame, reformatter, f"The {name_file('video', path)}")
+            stored_size = (frame.height, frame.width)
+            shape = shape or image.shape
+            if image.shape != shape or (stored_size != header_size and stored_size != _inspect_first_frame(file)[0]):
+                raise _make_size_change_error(path, index)
+            yield positions[index], image
 
 
 def list_keyframes(path: str) -> Sequence[int]:
@@ -235,23 +243,24 @@ def frame_pixels(path: str) -> int:
 def read_raw(path: str, frames: Sequence[int]) -> Array:
     """Read the wanted frames as masks, uint8 [T,H,W], or [T,H,W,3] where they are in colour.
 
-    With a lossy codec, nearly black values become black: the codec leaves shadows of other frames.
+    With a lossy codec, nearly black values become black, since the codec leaves faint ghosts of other frames.
     """
-    each = [grey_if_equal(image, TINT) for image in read(path, frames)]  # whichever frames are read with it
-    if any(image.ndim == 3 for image in each):
-        each = [image if image.ndim == 3 else np.stack([image] * 3, axis=-1) for image in each]
-    images = np.stack(each) if each else np.empty((0, 0, 0), np.uint8)
+    # Each frame is judged by itself, so that the result does not depend on which others are read with it.
+    masks = [grey_if_equal(image, MAX_CHROMA_NOISE) for image in read(path, frames)]
+    if any(mask.ndim == 3 for mask in masks):
+        masks = [mask if mask.ndim == 3 else np.stack([mask] * 3, axis=-1) for mask in masks]
+    images = np.stack(masks) if masks else np.empty((0, 0, 0), np.uint8)
     return np.where(images < LEAST_WHITE, np.uint8(0), images) if probe(path).lossy else images
 
 
 def release() -> None:
     """Close the videos that were read last, in whichever thread."""
-    close_all()
+    close_idle_cursors()
 
 
 def probe_fps(path: str) -> float | None:
     """Return the frame rate that `probe` finds; None for a transport stream, which it would decode to its end."""
-    with opened(path) as (container, _):
+    with open_video(path) as (container, _):
         return None if container.format.name == "mpegts" else probe(path).fps
 
 
@@ -263,85 +272,89 @@ def iterate(path: str) -> Iterator[tuple[Array, float | None]]:
     Raises:
         DataError: at the frame where damage is found or after the last frame in the file.
     """
-    reformatter, count = VideoReformatter(), 0
+    reformatter = VideoReformatter()
+    num_frames = 0
     shape: tuple[int, ...] | None = None
-    timed: Iterator[tuple[VideoFrame, float | None]]
-    with opened(path) as (container, stream):
+    timed_frames: Iterator[tuple[VideoFrame, float | None]]
+    with open_video(path) as (container, stream):
         frames = decode(container, stream, path)
         rate = stream.average_rate or stream.guessed_rate
         if container.format.name == "mpegts" and rate and stream.time_base:  # `probe` would first decode all of it
-            check_whole(container, path)
-            least, timed = 0, clocked(frames, float(stream.time_base), float(rate))
+            check_container_intact(container, path)
+            expected_frames = 0
+            timed_frames = attach_times(frames, float(stream.time_base), float(rate))
         else:
             info = probe(path)
-            times = info.times_s or (number / info.fps if info.fps else None for number in range(info.frames))
-            least, timed = info.frames, zip(frames, times, strict=False)
-        for frame, time_s in timed:
-            picture = upright(frame, reformatter, f"The {name_file('video', path)}")
-            shape = shape or picture.shape
-            if picture.shape != shape:
-                raise _resized(path, count)
-            yield picture, time_s
-            count += 1
-    if not count:
-        raise _empty(path)
-    if count < least:
-        raise too_short(path, least, count)
+            times = info.times_s or (index / info.fps if info.fps else None for index in range(info.frames))
+            expected_frames = info.frames
+            timed_frames = zip(frames, times, strict=False)
+        for frame, time_s in timed_frames:
+            image = upright(frame, reformatter, f"The {name_file('video', path)}")
+            shape = shape or image.shape
+            if image.shape != shape:
+                raise _make_size_change_error(path, num_frames)
+            yield image, time_s
+            num_frames += 1
+    if not num_frames:
+        raise _make_empty_error(path)
+    if num_frames < expected_frames:
+        raise make_truncation_error(path, expected_frames, num_frames)
 
 
-def upright(frame: VideoFrame, reformatter: VideoReformatter, what: str) -> Array:
-    """Return a decoded frame as uint8 [H,W,3], rotated and mirrored as its file says.
+def upright(frame: VideoFrame, reformatter: VideoReformatter, subject: str) -> Array:
+    """Return a decoded frame as uint8 [H,W,3], rotated and mirrored according to its display matrix.
 
     Args:
         frame: as decoded.
-        reformatter: one for all frames: a new one for each converts five times slower.
-        what: the words with which an error begins.
+        reformatter: reuse one for all frames, since a new one for each makes the conversion five times slower.
+        subject: the beginning of an error message, which names the video.
 
     Raises:
         DataError: its colours cannot be converted.
     """
-    picture = _convert_to_rgb(frame, reformatter, what)
-    swapped, down, right = _orientation(frame)
+    image = _convert_to_rgb(frame, reformatter, subject)
+    swapped, down, right = _read_orientation(frame)
     if not swapped and right == 1:
-        return picture[::down]
-    pixels = picture.view("V3")  # moved whole, rather than channel by channel
+        return image[::down]
+    pixels = image.view("V3")  # moved whole, rather than channel by channel
     return np.ascontiguousarray((pixels.swapaxes(0, 1) if swapped else pixels)[::down, ::right]).view(np.uint8)
 
 
-def _convert_to_rgb(frame: VideoFrame, reformatter: VideoReformatter, what: str) -> Array:
-    """Convert a frame by its colour matrix. A reserved number states none, and a grey frame needs none."""
+def _convert_to_rgb(frame: VideoFrame, reformatter: VideoReformatter, subject: str) -> Array:
+    """Convert a frame to RGB with its colour matrix. A reserved matrix code means the default; grey needs no matrix."""
     matrix = None
-    if frame.colorspace not in _USUAL_MATRICES:
+    if frame.colorspace not in _SUPPORTED_MATRICES:
         matrix = Colorspace.BT2020 if frame.colorspace == _BT2020_CONSTANT_LUMINANCE else Colorspace.DEFAULT
-    threads = decoding_threads() if frame.height * frame.width > _SMALL else 1
+    threads = count_decoding_threads() if frame.height * frame.width > _MAX_SINGLE_THREAD_PIXELS else 1
     image = reformatter.reformat(frame, format="rgb24", src_colorspace=matrix, threads=threads).to_ndarray()
     is_yuv = not (frame.format.is_rgb or frame.format.has_palette)
-    if frame.colorspace in _OTHER_MATRICES and is_yuv and grey_if_equal(image, TINT).ndim == 3:
+    if frame.colorspace in _UNSUPPORTED_MATRICES and is_yuv and grey_if_equal(image, MAX_CHROMA_NOISE).ndim == 3:
         raise DataError(
-            f"{what} stores its colours with the matrix number {frame.colorspace} of ITU-T H.273, which FFmpeg cannot "
-            "convert. Export it again with the colours of BT.709 or BT.601."
+            f"{subject} stores its colours with the matrix number {frame.colorspace} of ITU-T H.273, which FFmpeg "
+            "cannot convert. Export it again with the colours of BT.709 or BT.601."
         )
     return image
 
 
-def _orientation(frame: VideoFrame) -> tuple[bool, int, int]:
-    """Return whether the axes of a frame are swapped to show it, and then the direction of each, 1 or -1."""
+def _read_orientation(frame: VideoFrame) -> tuple[bool, int, int]:
+    """Return how to display a frame: whether to transpose it, and then the step (1 or -1) along rows and columns."""
     try:  # not frame.side_data, whose cycle of references keeps the frame in memory
-        known = cast("Mapping[str, SideData]", SideDataContainer(frame))  # type: ignore[call-arg]
-        matrix = np.frombuffer(bytes(known["DISPLAYMATRIX"]), np.int32)
+        side_data = cast("Mapping[str, SideData]", SideDataContainer(frame))  # type: ignore[call-arg]
+        matrix = np.frombuffer(bytes(side_data["DISPLAYMATRIX"]), np.int32)
     except KeyError:
         return False, 1, 1
-    except ValueError:  # PyAV does not know some other data of this frame; it then tells the rotation only
-        return ((False, 1, 1), (True, -1, 1), (False, -1, -1), (True, 1, -1))[round(frame.rotation / 90) % 4]
-    right_x, right_y, _, down_x, down_y = matrix[:5].tolist()  # where the picture's own "right" and "down" point
+    except ValueError:  # PyAV fails on some other side data of this frame; only the rotation is then available
+        by_quarter_turns = ((False, 1, 1), (True, -1, 1), (False, -1, -1), (True, 1, -1))
+        return by_quarter_turns[round(frame.rotation / 90) % 4]
+    right_x, right_y, _, down_x, down_y = matrix[:5].tolist()  # where the stored image's x and y axes point
     swapped = abs(right_y) > abs(right_x)
     down, right = (right_y, down_x) if swapped else (down_y, right_x)
     return swapped, -1 if down < 0 else 1, -1 if right < 0 else 1
 
 
-def _resized(path: str, number: int) -> DataError:
-    """The error for a frame whose size differs from the first."""
-    how = for_commands(" with 'ffmpeg -i IN -vf scale=WIDTH:HEIGHT OUT.mp4'")
+def _make_size_change_error(path: str, index: int) -> DataError:
+    """Return the error for a frame whose size differs from the first."""
+    hint = for_commands(" with 'ffmpeg -i IN -vf scale=WIDTH:HEIGHT OUT.mp4'")
     return DataError(
-        f"The {name_file('video', path)} changes its image size at frame {number}. Rescale all frames to one size{how}."
+        f"The {name_file('video', path)} changes its image size at frame {index}. Rescale all frames to one size{hint}."
     )

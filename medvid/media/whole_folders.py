@@ -1,4 +1,4 @@
-"""Let layouts read each folder of frames as one video, as stored runs and folders of earlier releases expect."""
+"""The setting ``split.keep_folders``: read each folder of frames as one video, as runs of earlier releases expect."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,5 +15,5 @@ def keep_folders(are_kept: bool = True) -> Iterator[None]:
 
 
 def are_folders_kept() -> bool:
-    """Whether a folder of frames is read whole, though its files are of several recordings."""
+    """Return whether a folder of frames is read as one video, even if its files belong to several recordings."""
     return _are_kept.get()

@@ -1,1 +1,1 @@
-"""The machine on which a command runs: its devices, its environment, and the folder of a new run."""
+"""Operating system and hardware support: devices, processes, threads, signals, console output and output folders."""

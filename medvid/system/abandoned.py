@@ -1,4 +1,4 @@
-"""What earlier commands leave behind: the temporary folders of killed ones, and the lock of a refused one."""
+"""Clean up after earlier commands: remove the temporary folders of killed ones, and ignore a leftover lock file."""
 
 import os
 import shutil
@@ -27,9 +27,10 @@ def is_empty(folder: Path) -> bool:
 
 
 def remove_abandoned(parent: Path, own: bool = False) -> None:
-    """Remove from a folder what killed processes left of `scratch`, and nothing that is in use.
+    """Remove the `scratch` folders that killed processes left in a folder. Those in use are kept.
 
-    Locks need not reach other hosts, and may be missing altogether. What they cannot vouch for stays for a day.
+    File locks may be invisible to other hosts, or unsupported. If a lock cannot prove that a scratch folder is unused,
+    the folder is kept until it has been unchanged for a day.
 
     Args:
         parent: the folder.
@@ -38,20 +39,21 @@ def remove_abandoned(parent: Path, own: bool = False) -> None:
     matches = (SCRATCH_NAME.fullmatch(path.name) for path in parent.glob(".medvid-*"))
     for name, host in {match.group(1, 2) for match in matches if match}:
         folder = parent / name
-        with suppress(OSError), ExitStack() as held:  # another user's, or just removed
-            is_doubtful = (host == UNLOCKED_HOST or host != hash_host()) and not own
-            if (is_doubtful or not folder.exists()) and _changed_lately(folder):  # a lock is made before its folder
+        with suppress(OSError), ExitStack() as stack:  # another user's, or just removed
+            is_lock_unreliable = (host == UNLOCKED_HOST or host != hash_host()) and not own
+            # The folder may not exist yet, since its lock is created first.
+            if (is_lock_unreliable or not folder.exists()) and _was_modified_recently(folder):
                 continue
             try:
-                is_free = held.enter_context(locked(locate_scratch_lock(folder)))
+                is_free = stack.enter_context(locked(locate_scratch_lock(folder)))
             except NoLocksError:
-                is_free = own or not _changed_lately(folder)
+                is_free = own or not _was_modified_recently(folder)
             if is_free:
                 shutil.rmtree(folder, ignore_errors=True)
-                held.close()
+                stack.close()
                 remove_scratch_lock(folder)
 
 
-def _changed_lately(folder: Path) -> bool:
+def _was_modified_recently(folder: Path) -> bool:
     paths = [path for path in (locate_scratch_lock(folder), folder, *folder.rglob("*")) if path.exists()]
     return any(time.time() - path.stat().st_mtime < _DAY_S for path in paths)

@@ -1,8 +1,8 @@
-"""Read and write in threads beside the network, which stays in the caller's thread.
+"""Background threads that read and write videos while the network runs in the caller's thread.
 
-Decoders, NumPy and PyTorch release the GIL, so threads are enough. Each works through its jobs in order and is at most
-a few jobs away from the network, so results do not depend on timing, and memory is bounded. An error is raised where
-the result of its job is asked for.
+Decoders, NumPy and PyTorch release the GIL, so threads are enough. Each thread runs its jobs in order and is at most a
+few jobs ahead of or behind the network, so results do not depend on timing, and memory is bounded. A job's error is
+raised when its result is requested.
 
 Only code that is marked with ``thread_safe = True``, or whose package has ``THREAD_SAFE = True``, runs there. All else
 stays in the caller's thread, to which it may be bound by a database connection, a signal or a GPU.
@@ -23,48 +23,54 @@ from queue import SimpleQueue
 from types import ModuleType
 from typing import Any, Self
 
-from medvid.system.cards import find_current_card, use_card
+from medvid.system.cards import find_current_gpu, use_card
 from medvid.system.hashes import OUR_PACKAGES
 from medvid_core.data.cases import Case
 from medvid_core.data.readers.formats import format_named, format_spec
 from medvid_core.errors import PluginError
 from medvid_core.specs import resolve
 
-_BEHIND = 2
-"""Items that may wait for `map_behind` while the next is made."""
+_MAX_PENDING_JOBS = 2
+"""Jobs that `map_behind` may have pending while the caller produces the next item."""
 
 TICK_S = 0.2  # on Windows, Ctrl-C does not interrupt a wait without a time limit
-_PATIENCE_S = 8.0  # for a job that still computes after Ctrl-C
-_BUSY = 0.05  # share of one core
+_SHUTDOWN_TIMEOUT_S = 8.0  # for a job that still computes after Ctrl-C
+_MIN_BUSY_CPU_FRACTION = 0.05  # fraction of one core above which the process counts as computing
 
-_role = threading.local()
-_DROPPED: contextvars.ContextVar[threading.Event] = contextvars.ContextVar("dropped")
+_thread_state = threading.local()
+_WORKER_CLOSED: contextvars.ContextVar[threading.Event] = contextvars.ContextVar("dropped")
 
 
-def make_helper() -> None:
-    """Mark this thread as one of many that work side by side. It does its background jobs itself."""
-    _role.is_helper = True
+def mark_as_helper() -> None:
+    """Mark this thread as a member of a thread pool. Its background jobs then run inline, without further threads."""
+    _thread_state.is_helper = True
 
 
 def is_helper() -> bool:
-    """Whether `make_helper` was called in this thread."""
-    return getattr(_role, "is_helper", False)
+    """Whether `mark_as_helper` was called in this thread."""
+    return getattr(_thread_state, "is_helper", False)
 
 
 class Job[T]:
-    """A call that is handed to a `Worker`; ``dropped`` is set at the worker's end."""
+    """A call submitted to a `Worker`. It runs with the submitter's context variables and current GPU.
 
-    def __init__(self, call: Callable[[], T], dropped: threading.Event) -> None:
-        self.call, self.future, self._context, self._dropped = call, Future[T](), contextvars.copy_context(), dropped
-        self._card = find_current_card()
-        self._context.run(_READER.set, None)  # a call that itself predicts must not wait for its own thread
-        self._context.run(_DROPPED.set, dropped)
+    The event ``worker_closed`` is set when the worker shuts down.
+    """
+
+    def __init__(self, call: Callable[[], T], worker_closed: threading.Event) -> None:
+        self.call = call
+        self.future = Future[T]()
+        self._context = contextvars.copy_context()
+        self._worker_closed = worker_closed
+        self._gpu = find_current_gpu()
+        self._context.run(_PREFETCHER.set, None)  # a call that itself predicts must not wait for its own thread
+        self._context.run(_WORKER_CLOSED.set, worker_closed)
 
     def run(self) -> None:
         """Make the call, unless it was cancelled, and keep its result or error."""
         if self.future.set_running_or_notify_cancel():
             try:
-                with use_card(self._card):
+                with use_card(self._gpu):
                     result = self._context.run(self.call)
                 self.future.set_result(result)
             except BaseException as error:
@@ -73,38 +79,39 @@ class Job[T]:
     def result(self) -> T:
         """Wait for the result, or raise the call's error. If the worker has ended without it, make the call here."""
         while not self.future.done():
-            if self._dropped.is_set() and self.future.cancel():
+            if self._worker_closed.is_set() and self.future.cancel():
                 return self.call()
             wait([self.future], TICK_S)
         return self.call() if isinstance(self.future.exception(), CancelledError) else self.future.result()
 
 
 def while_wanted[T](items: Iterable[T]) -> Iterator[T]:
-    """Yield the items of a long job. CancelledError: its worker has ended, as after Ctrl-C."""
-    dropped = _DROPPED.get(None)
+    """Yield the items of a long job. Raises CancelledError once the job's worker has shut down, as after Ctrl-C."""
+    worker_closed = _WORKER_CLOSED.get(None)
     for item in items:
-        if dropped and dropped.is_set():
+        if worker_closed and worker_closed.is_set():
             raise CancelledError
         yield item
 
 
 class Worker:
-    """A context with one thread that runs jobs in order. At its end, those that have not begun are dropped.
+    """A context manager with one thread that runs jobs in order. On exit, jobs that have not started are dropped.
 
     Unlike a ``ThreadPoolExecutor``, it does not keep the process from ending after Ctrl-C if a read never returns.
     """
 
     def __init__(self, name: str) -> None:
         self._jobs: SimpleQueue[Job[Any] | None] = SimpleQueue()
-        self._thread, self._closed = threading.Thread(target=self._work, name=name, daemon=True), threading.Event()
+        self._thread = threading.Thread(target=self._work, name=name, daemon=True)
+        self._closed = threading.Event()
 
     def __enter__(self) -> Self:
         return self
 
     def submit[T](self, call: Callable[[], T]) -> Job[T]:
-        """Add a job."""
+        """Queue a call, and return its job. In a helper thread, the call runs immediately instead."""
         if is_helper():
-            job = Job(call, _DROPPED.get(self._closed))
+            job = Job(call, _WORKER_CLOSED.get(self._closed))
             job.run()
             return job
         if self._thread.ident is None:
@@ -121,112 +128,123 @@ class Worker:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._closed.set()
         self._jobs.put(None)
-        interrupted, deadline = not isinstance(error, Exception | None), time.monotonic() + _PATIENCE_S
+        is_interrupted = not isinstance(error, Exception | None)  # such as KeyboardInterrupt
+        deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_S
         # the garbage collector may end an abandoned generator in any thread
         while self._thread.is_alive() and self._thread is not threading.current_thread():
-            used = time.process_time()
+            cpu_time_before = time.process_time()
             self._thread.join(TICK_S)
-            if interrupted and (time.process_time() - used < _BUSY * TICK_S or time.monotonic() > deadline):
+            is_idle = time.process_time() - cpu_time_before < _MIN_BUSY_CPU_FRACTION * TICK_S
+            if is_interrupted and (is_idle or time.monotonic() > deadline):
                 return
 
 
 def map_behind[T, R](function: Callable[[T], R], items: Iterable[T]) -> list[R]:
-    """Return the results of a function for all items; it runs in another thread while this one makes the next items.
+    """Map a function over items in a background thread, while this thread produces the next items.
 
-    Of several errors, that which a plain loop would have met first is raised.
+    If several errors occur, the one that a sequential loop would have met first is raised.
     """
     results: list[R] = []
-    waiting: deque[Job[R]] = deque()
+    pending: deque[Job[R]] = deque()
     remaining = iter(items)
     with Worker("medvid-behind") as worker:
         while True:
             try:
                 item = next(remaining)
             except StopIteration:
-                return results + [job.result() for job in waiting]
+                return results + [job.result() for job in pending]
             except Exception:
-                for job in waiting:
+                for job in pending:
                     job.result()
                 raise
-            waiting.append(worker.submit(partial(function, item)))
-            while waiting and (len(waiting) > _BEHIND or waiting[0].future.done()):
-                results.append(waiting.popleft().result())
+            pending.append(worker.submit(partial(function, item)))
+            while pending and (len(pending) > _MAX_PENDING_JOBS or pending[0].future.done()):
+                results.append(pending.popleft().result())
 
 
 type Reads[T] = Callable[[Case], Iterator[Callable[[], T]]]
-"""Gives the calls that read a video part by part. They are made in order, each once the one before has succeeded."""
+"""Yields one call per chunk of a video, which reads it. Each call is made only after the previous one has succeeded."""
 
 
 @dataclass(eq=False)
-class _Reading[T]:
-    """A video that is being read in a certain way: the job that is under way, and the calls after it."""
+class _VideoRead[T]:
+    """A read of one video in progress: the running job, and the calls for the remaining chunks."""
 
     video: Case
-    way: object
+    read_key: object
     calls: Iterator[Callable[[], T]]
     job: Job[T] | None = None
 
 
-class _Reader:
-    """Reads one part ahead of the network; after the last part of a video, the first of the next."""
+class _Prefetcher:
+    """Reads one chunk ahead of the network. After a video's last chunk, it starts on the first of the next video."""
 
     def __init__(self, worker: Worker, videos: Sequence[Case]) -> None:
-        self.worker, self.videos, self.process = worker, videos, os.getpid()
-        self.places = {id(video): place for place, video in enumerate(videos)}
-        self.begun: list[_Reading[Any]] = []
+        self.worker = worker
+        self.videos = videos
+        self.process = os.getpid()
+        self.index_by_id = {id(video): index for index, video in enumerate(videos)}
+        self.prefetched: list[_VideoRead[Any]] = []
 
-    def read[T](self, video: Case, way: object, reads: Reads[T]) -> Iterator[T]:
-        place = self.places.get(id(video))
-        if place is not None:
-            self.begun = [each for each in self.begun if self.places[id(each.video)] >= place]
-        if (reading := self._begun(video, way)) is not None:
-            self.begun.remove(reading)
+    def read[T](self, video: Case, read_key: object, reads: Reads[T]) -> Iterator[T]:
+        """Yield the chunks of a video, see `read_ahead`. Prefetched reads of earlier videos are discarded."""
+        index = self.index_by_id.get(id(video))
+        if index is not None:
+            self.prefetched = [started for started in self.prefetched if self.index_by_id[id(started.video)] >= index]
+        if (reading := self._find_prefetched(video, read_key)) is not None:
+            self.prefetched.remove(reading)
         else:
-            reading = self._advance(_Reading(video, way, reads(video)))
+            reading = self._advance(_VideoRead(video, read_key, reads(video)))
         try:
             while reading.job is not None:
-                part = reading.job.result()
-                if self._advance(reading).job is None and place is not None and place + 1 < len(self.videos):
-                    following = self.videos[place + 1]
-                    if self._begun(following, way) is None and has_safe_readers(following):
-                        self.begun.append(self._advance(_Reading(following, way, reads(following))))
-                yield part
+                chunk = reading.job.result()
+                is_last_chunk = self._advance(reading).job is None
+                if is_last_chunk and index is not None and index + 1 < len(self.videos):
+                    next_video = self.videos[index + 1]
+                    if self._find_prefetched(next_video, read_key) is None and has_safe_readers(next_video):
+                        self.prefetched.append(self._advance(_VideoRead(next_video, read_key, reads(next_video))))
+                yield chunk
         finally:
             if reading.job is not None:
                 reading.job.future.cancel()
 
-    def _begun(self, video: Case, way: object) -> _Reading[Any] | None:
-        return next((each for each in self.begun if each.video is video and each.way == way), None)
+    def _find_prefetched(self, video: Case, read_key: object) -> _VideoRead[Any] | None:
+        return next(
+            (reading for reading in self.prefetched if reading.video is video and reading.read_key == read_key), None
+        )
 
-    def _advance[T](self, reading: _Reading[T]) -> _Reading[T]:
+    def _advance[T](self, reading: _VideoRead[T]) -> _VideoRead[T]:
+        """Submit the job for the next chunk; ``job`` becomes None after the last one."""
         call = next(reading.calls, None)
         reading.job = None if call is None else self.worker.submit(call)
         return reading
 
 
-_READER: contextvars.ContextVar[_Reader | None] = contextvars.ContextVar("reader", default=None)
+_PREFETCHER: contextvars.ContextVar[_Prefetcher | None] = contextvars.ContextVar("reader", default=None)
 
 
 @contextmanager
 def in_this_order(cases: Sequence[Case]) -> Iterator[None]:
-    """Announce the cases that the enclosed code will read, so that `read_ahead` goes on from each video to the next."""
+    """Declare the order in which the block will read cases, so that `read_ahead` can prefetch the next video."""
     videos = [video for case in cases for video in case.videos]
-    with Worker("medvid-ahead") as worker, _READER.set(_Reader(worker, videos)):
+    with Worker("medvid-ahead") as worker, _PREFETCHER.set(_Prefetcher(worker, videos)):
         yield
 
 
-def read_ahead[T](video: Case, way: object, reads: Reads[T]) -> Iterator[T]:
-    """Yield the parts of a video; another thread reads the next while the caller works on one.
+def read_ahead[T](video: Case, read_key: object, reads: Reads[T]) -> Iterator[T]:
+    """Yield the chunks of a video, while a background thread prefetches the next chunk.
 
     Args:
-        video: what is read; see `has_safe_readers`.
-        way: equal for all ``reads`` that read the same parts.
-        reads: how it is read, and how the next video will be.
+        video: the video to read. Its readers must be thread-safe, see `has_safe_readers`.
+        read_key: identifies ``reads``. A prefetched chunk is used only if its key is equal.
+        reads: yields the calls that read the chunks of this video, and later of the next one.
     """
     with ExitStack() as stack:
-        if (reader := _READER.get()) is None or reader.process != os.getpid():  # a forked process lacks the thread
-            reader = _Reader(stack.enter_context(Worker("medvid-ahead")), ())
-        yield from reader.read(video, way, reads)
+        if (
+            prefetcher := _PREFETCHER.get()
+        ) is None or prefetcher.process != os.getpid():  # a forked process lacks the thread
+            prefetcher = _Prefetcher(stack.enter_context(Worker("medvid-ahead")), ())
+        yield from prefetcher.read(video, read_key, reads)
 
 
 def thread_safe(code: object) -> bool:
@@ -238,7 +256,7 @@ def thread_safe(code: object) -> bool:
 
 def has_safe_readers(case: Case) -> bool:
     """Whether any thread may read a video, or all videos of a study."""
-    readers = {name for video in case.videos for name in _readers(tuple(video.streams.values()))} - {"", "frames"}
+    readers = {name for video in case.videos for name in _list_readers(tuple(video.streams.values()))} - {"", "frames"}
     try:
         return all(thread_safe(resolve(name) if ":" in name else format_named(name)) for name in readers)
     except PluginError:  # it is raised when this case is read
@@ -247,7 +265,10 @@ def has_safe_readers(case: Case) -> bool:
 
 @cache
 def reads_by_frame(reader: str) -> bool:
-    """Whether a frame is the same among any others. A plugin's reader must say so: it may scale them together."""
+    """Return whether a reader gives the same pixels for a frame, whichever other frames are read with it.
+
+    A plugin's reader must declare that with ``by_frame = True``, since it might normalise a group of frames together.
+    """
     module = reader if ":" in reader else format_spec(reader).module
     if module.partition(".")[0] in OUR_PACKAGES:
         return True
@@ -255,21 +276,21 @@ def reads_by_frame(reader: str) -> bool:
 
 
 def has_frame_readers(video: Case) -> bool:
-    """Whether the pictures of a video are the same in whichever groups they are read."""
+    """Return whether all image readers of a video satisfy `reads_by_frame`."""
     try:
-        return all(map(reads_by_frame, set(_readers(video.streams.get("video"))) - {""}))
+        return all(map(reads_by_frame, set(_list_readers(video.streams.get("video"))) - {""}))
     except PluginError:  # it is raised when this video is read
         return False
 
 
-def _readers(value: object) -> Iterator[str]:
+def _list_readers(value: object) -> Iterator[str]:
     """Yield the readers of sources, and of the sources in their options."""
     if isinstance(reader := getattr(value, "reader", None), str):
         yield reader
-        yield from _readers(getattr(value, "options", None))
+        yield from _list_readers(getattr(value, "options", None))
     elif is_dataclass(value):
-        yield from _readers(tuple(getattr(value, field.name) for field in fields(value)))
+        yield from _list_readers(tuple(getattr(value, field.name) for field in fields(value)))
     elif isinstance(value, tuple):
-        for part in value:
-            if not isinstance(part, str | int | float):
-                yield from _readers(part)
+        for item in value:
+            if not isinstance(item, str | int | float):
+                yield from _list_readers(item)

@@ -1,4 +1,4 @@
-"""Find out whether a device has bfloat16, and let a trained network use it."""
+"""Inference in bfloat16: detect hardware support, and patch the large layers of a trained network to use it."""
 
 import copy
 from functools import partial
@@ -10,10 +10,10 @@ from torch import nn
 
 from medvid_core.optional_methods import find_methods
 
-_LIBRARIES = ("timm.", "torchvision.", "transformers.")
+_BACKBONE_PACKAGES = ("timm.", "torchvision.", "transformers.")
 """The packages of image networks. Their blocks keep no state between frames, and are made for mixed precision."""
 
-_LEAST_WEIGHTS = 2**13
+_MIN_PARAMETERS = 2**13
 """A smaller layer gains less than converting its input costs."""
 
 
@@ -28,23 +28,23 @@ def has_bfloat16(device: torch.device) -> bool:
 
 
 def enable_bfloat16(network: nn.Module, device: torch.device) -> None:
-    """Let the large layers of a network compute in bfloat16. They keep their weights, and answer in float32.
+    """Patch the large layers of a network to compute in bfloat16. Their stored weights and outputs stay float32.
 
     All else keeps float32: the state of a scan or a stream, the small last layers, and what was fitted after training.
     """
     if find_methods(network).after_training is not None:
         return
     for layer in network.children():
-        if sum(weight.numel() for weight in layer.parameters()) < _LEAST_WEIGHTS:
+        if sum(weight.numel() for weight in layer.parameters()) < _MIN_PARAMETERS:
             continue
-        if "forward" in vars(layer):  # a patched method stays
+        if "forward" in vars(layer):  # keep a forward method that is already patched
             enable_bfloat16(layer, device)
             continue
         if isinstance(layer, nn.Linear | nn.Conv2d | nn.Conv3d):  # a copy saves converting its weights in every call
             has_hooks = bool(layer._forward_pre_hooks)  # they may set the weights, as pruning does
             converted = layer if has_hooks else copy.deepcopy(layer).to(device, torch.bfloat16)
             layer.forward = partial(_forward_in_bfloat16, converted, device.type)  # type: ignore[method-assign]
-        elif type(layer).__module__.startswith(_LIBRARIES):
+        elif type(layer).__module__.startswith(_BACKBONE_PACKAGES):
             layer.forward = partial(_forward_in_bfloat16, layer, device.type)
         enable_bfloat16(layer, device)  # a network may call the blocks of a library without its `forward`
 
@@ -54,8 +54,8 @@ def uses_bfloat16(network: nn.Module) -> bool:
     return any(getattr(layer.forward, "func", None) is _forward_in_bfloat16 for layer in network.modules())
 
 
-def _forward_in_bfloat16(layer: nn.Module, device_type: str, /, *arguments: Any, **named: Any) -> Any:
+def _forward_in_bfloat16(layer: nn.Module, device_type: str, /, *args: Any, **kwargs: Any) -> Any:
     if torch.is_autocast_enabled(device_type):  # an enclosing block converts the result
-        return type(layer).forward(layer, *arguments, **named)
+        return type(layer).forward(layer, *args, **kwargs)
     with torch.autocast(device_type, torch.bfloat16):
-        return convert_to_fp32(type(layer).forward(layer, *arguments, **named))
+        return convert_to_fp32(type(layer).forward(layer, *args, **kwargs))

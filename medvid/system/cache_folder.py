@@ -1,4 +1,4 @@
-"""The folder in which prepared videos and timings are kept."""
+"""The cache folder for preprocessed videos and benchmark timings."""
 
 import os
 from pathlib import Path

@@ -1,7 +1,7 @@
-"""Which GPU a thread computes on, and whether the experimental paths are taken there. Imports no torch.
+"""The current CUDA device of a thread, and the switch for experimental GPU code. Imports no torch.
 
-CUDA's current card is a setting of each thread, and a new thread starts on the first card. Tensors name their own card,
-but streams, events, pinned memory and a device without a number follow the thread's.
+CUDA's current device is a per-thread setting, and a new thread starts on device 0. Tensors carry their own device, but
+streams, events, pinned memory and a ``torch.device("cuda")`` without an index use the thread's current device.
 """
 
 import os
@@ -14,17 +14,19 @@ if TYPE_CHECKING:
 
 
 def is_experimental_enabled() -> bool:
-    """Whether ``MEDVID_EXPERIMENTAL_GPU=1`` asks for the fast paths that have not yet run on a real GPU."""
+    """Return whether ``MEDVID_EXPERIMENTAL_GPU=1`` enables the fast paths that have not yet run on a real GPU."""
     return os.environ.get("MEDVID_EXPERIMENTAL_GPU") == "1"
 
 
-def find_current_card() -> torch.device | None:
+def find_current_gpu() -> torch.device | None:
     """Return the CUDA GPU of this thread; None if the process uses none."""
-    module = sys.modules.get("torch")
-    if module is None or not hasattr(module, "cuda") or not module.cuda.is_initialized():  # it may be half imported
+    torch_module = sys.modules.get("torch")
+    if (
+        torch_module is None or not hasattr(torch_module, "cuda") or not torch_module.cuda.is_initialized()
+    ):  # it may be half imported
         return None
-    card: torch.device = module.device("cuda", module.cuda.current_device())
-    return card
+    gpu: torch.device = torch_module.device("cuda", torch_module.cuda.current_device())
+    return gpu
 
 
 def use_card(device: torch.device | None) -> AbstractContextManager[object]:

@@ -1,4 +1,4 @@
-"""How long a training will still take. Work that is done only once is not counted again for every step to come."""
+"""Timers, and the estimate of the remaining training time, which does not extrapolate one-off cache filling."""
 
 import threading
 import time
@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-FEWEST_STEPS = 6
-"""Steps before the first estimate. The earlier half is left out: there, kernels are compiled and workers start."""
+MIN_STEPS_FOR_ESTIMATE = 6
+"""Steps before the first estimate. Their first half is ignored, as it includes kernel compilation and worker start."""
 
 
 @dataclass
@@ -23,105 +23,118 @@ class Clock:
         return time.perf_counter() - self.started
 
 
-class _Filling(threading.local):
+class _CacheTimer(threading.local):
     """The seconds that a thread has spent on filling caches."""
 
     seconds = 0.0
 
 
-_FILLING = _Filling()
+_CACHE_TIMER = _CacheTimer()
 
 
 @contextmanager
 def filling_a_cache() -> Iterator[None]:
     """Mark work whose result is kept, so that later epochs will not repeat it. May be nested."""
-    began, before = time.monotonic(), _FILLING.seconds
+    start_time = time.monotonic()
+    seconds_before = _CACHE_TIMER.seconds
     try:
         yield
     finally:
-        _FILLING.seconds = before + time.monotonic() - began
+        _CACHE_TIMER.seconds = seconds_before + time.monotonic() - start_time
 
 
 def read_steady_clock() -> float:
     """Return the seconds on a clock that stands still while this thread fills a cache."""
-    return time.perf_counter() - _FILLING.seconds
+    return time.perf_counter() - _CACHE_TIMER.seconds
 
 
 class TimeLeft:
-    """Estimates the rest of a training from three parts, each at its own pace: steps, validations and caches.
+    """Estimates the remaining training time as the sum of three terms: training steps, validations and cache filling.
 
     Args:
-        steps: of the whole training.
-        done: steps before this start.
+        steps: total number of training steps.
+        done: steps already completed, if the run is resumed.
         per_epoch: steps of an epoch.
         validate_every: steps between validations; 0 if there are none.
     """
 
     def __init__(self, steps: int, done: int, per_epoch: int, validate_every: int = 0) -> None:
-        self._steps, self._resumed, self._step = steps, done, done
-        self._per_epoch, self._validate_every = per_epoch, validate_every
-        self._validations: list[float] = []
-        self._validating = self._filled_in_validation = 0.0
-        self._marks = deque([self._mark()], maxlen=2000)
-        self._filled_by_epoch = deque([self._marks[0][1]], maxlen=3)
+        self._total_steps = steps
+        self._first_step = done
+        self._step = done
+        self._steps_per_epoch = per_epoch
+        self._validate_every = validate_every
+        self._recent_validation_s: list[float] = []
+        self._total_validation_s = self._cache_s_in_validation = 0.0
+        self._clock_readings = deque([self._read_clocks()], maxlen=2000)
+        self._cache_s_at_epoch_ends = deque([self._clock_readings[0][1]], maxlen=3)
 
-    def _mark(self) -> tuple[float, float]:
-        """Return two clocks: one runs during steps proper, the other while steps fill caches."""
-        filling = _FILLING.seconds - self._filled_in_validation
-        return time.monotonic() - self._validating - filling, filling
+    def _read_clocks(self) -> tuple[float, float]:
+        """Return the cumulative seconds of training steps without cache filling, and those of their cache filling."""
+        cache_s = _CACHE_TIMER.seconds - self._cache_s_in_validation
+        return time.monotonic() - self._total_validation_s - cache_s, cache_s
 
     def stepped(self, step: int) -> None:
         """Note that a step has ended."""
         self._step = step
-        self._marks.append(self._mark())
-        if (step - self._resumed) % self._per_epoch == 0:
-            self._filled_by_epoch.append(self._marks[-1][1])
+        self._clock_readings.append(self._read_clocks())
+        if (step - self._first_step) % self._steps_per_epoch == 0:
+            self._cache_s_at_epoch_ends.append(self._clock_readings[-1][1])
 
     @contextmanager
     def validation(self) -> Iterator[None]:
         """Time a validation."""
-        began, before = time.monotonic(), _FILLING.seconds
+        start_time = time.monotonic()
+        cache_s_before = _CACHE_TIMER.seconds
         yield
-        seconds, filling = time.monotonic() - began, _FILLING.seconds - before
-        self._validating += seconds
-        self._filled_in_validation += filling
-        self._validations = [*self._validations[-2:], seconds - filling]
+        seconds = time.monotonic() - start_time
+        cache_s = _CACHE_TIMER.seconds - cache_s_before
+        self._total_validation_s += seconds
+        self._cache_s_in_validation += cache_s
+        self._recent_validation_s = [*self._recent_validation_s[-2:], seconds - cache_s]
 
     def text(self) -> str:
         """Return ``about 3 min left``; empty while it is too early to tell."""
-        if self._step - self._resumed < FEWEST_STEPS or self._step >= self._steps:
+        if self._step - self._first_step < MIN_STEPS_FOR_ESTIMATE or self._step >= self._total_steps:
             return ""
-        recent = len(self._marks) // 2
+        recent = len(self._clock_readings) // 2
         step_s, filling_s = (
-            (now - then) / recent for now, then in zip(self._marks[-1], self._marks[-1 - recent], strict=True)
+            (now - then) / recent
+            for now, then in zip(self._clock_readings[-1], self._clock_readings[-1 - recent], strict=True)
         )
-        seconds = step_s * (self._steps - self._step) + self._filling_left(filling_s)
+        seconds = step_s * (self._total_steps - self._step) + self._estimate_cache_s_left(filling_s)
         if self._validate_every:
-            if len(self._validations) < 2:  # the first one compiles kernels of its own
-                return f"about {_duration(seconds)} left, plus validation"
-            seconds += min(self._validations) * -((self._step - self._steps) // self._validate_every)
-        return f"about {_duration(seconds)} left"
+            if len(self._recent_validation_s) < 2:  # the first one compiles kernels of its own
+                return f"about {_format_duration(seconds)} left, plus validation"
+            validations_left = -((self._step - self._total_steps) // self._validate_every)  # rounded up
+            seconds += min(self._recent_validation_s) * validations_left
+        return f"about {_format_duration(seconds)} left"
 
-    def _filling_left(self, lately_s: float) -> float:
-        """Return the seconds that caches will still take, given what they lately took in each step.
+    def _estimate_cache_s_left(self, cache_s_per_step: float) -> float:
+        """Estimate the seconds of cache filling still to come, given the recent seconds per step.
 
-        They fill until every clip has been seen once. If they go on filling, because new windows are drawn or they are
-        too small, that is taken to fade from epoch to epoch as it has so far.
+        Caches normally fill during the first epoch. If they go on filling, because new clips are sampled or a cache is
+        too small, the time per step is assumed to decay geometrically, by the ratio between the last two epochs.
         """
-        left, (epochs, into) = self._steps - self._step, divmod(self._step - self._resumed, self._per_epoch)
-        if not epochs:
-            return lately_s * min(left, self._per_epoch - into)
-        paces = [(end - start) / self._per_epoch for start, end in pairwise(self._filled_by_epoch)]
-        if measured := into >= FEWEST_STEPS:
-            paces.append((self._marks[-1][1] - self._filled_by_epoch[-1]) / into)
-        if len(paces) < 2 or not paces[-2]:
+        steps_left = self._total_steps - self._step
+        epochs_done, steps_into_epoch = divmod(self._step - self._first_step, self._steps_per_epoch)
+        if not epochs_done:
+            return cache_s_per_step * min(steps_left, self._steps_per_epoch - steps_into_epoch)
+        # Seconds of cache filling per step, for each recent epoch.
+        rates = [(end - start) / self._steps_per_epoch for start, end in pairwise(self._cache_s_at_epoch_ends)]
+        has_current_rate = steps_into_epoch >= MIN_STEPS_FOR_ESTIMATE
+        if has_current_rate:
+            rates.append((self._clock_readings[-1][1] - self._cache_s_at_epoch_ends[-1]) / steps_into_epoch)
+        if len(rates) < 2 or not rates[-2]:
             return 0.0
-        fading = min(paces[-1] / paces[-2], 1.0)
-        pace = paces[-1] if measured else paces[-1] * fading
-        return pace * (min(left, self._per_epoch / (1 - fading) - into) if fading < 1 else left)
+        decay = min(rates[-1] / rates[-2], 1.0)
+        rate = rates[-1] if has_current_rate else rates[-1] * decay
+        if decay < 1:
+            return rate * min(steps_left, self._steps_per_epoch / (1 - decay) - steps_into_epoch)
+        return rate * steps_left
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     """Return ``40 s``, ``12 min`` or ``3.5 h``."""
     if seconds < 90:
         return f"{max(seconds, 1):.0f} s"

@@ -1,4 +1,4 @@
-"""Decide which lines of a command a person sees, fit them to the terminal, and keep all of them in a run's log."""
+"""Console output of a command: filter lines by kind, wrap them to the terminal, and write all of them to the log."""
 
 import os
 import re
@@ -25,15 +25,21 @@ from medvid_core.runtime.display import LineKind
 LOG_FILE = "log.txt"
 
 _LABEL = re.compile(r"[a-z][a-z: ]{7} (?=\S)")
+"""The label, padded to nine columns, that begins a header line, as in ``warning  …``."""
 _VERBATIM = re.compile(
     r"(medvid-run|srun|torchrun|accelerate launch|(?<!\S)\S+ -m pip|uv pip) .*"
     r"""|^(watch|report|wrote|list|log|page)  .*|".*?"|\B'.*?'"""
 )
-"""Commands, paths and words in quotes, which could not be copied if they held a line break."""
+"""Commands, paths and quoted text. They are never wrapped, so that the user can copy them."""
 
 
 class Printer:
-    """Shows the lines of every `Progress` during one command."""
+    """Prints and logs the lines of every `Progress` during one command.
+
+    Attributes:
+        log: the log file of the current run; None outside a run.
+        unlogged: lines that have not yet been written to it.
+    """
 
     def __init__(self, command: str, verbose: bool) -> None:
         self.command = command
@@ -44,7 +50,7 @@ class Printer:
 
     @property
     def is_brief(self) -> bool:
-        """Whether a person reads all of the output, and has not asked for details."""
+        """Whether the output goes to a terminal, and ``--verbose`` is off."""
         return not self.verbose and _is_terminal(sys.stdout) and _is_terminal(sys.stderr)
 
     @property
@@ -53,12 +59,12 @@ class Printer:
         return self.command not in ("train", "pretrain", "evaluate")
 
     def __call__(self, console: Console, text: str, kind: LineKind, stdout: bool) -> None:
-        """Show a text if it is wanted, and log it in any case."""
-        if self.verbose or self._is_wanted(text, kind):
-            is_fitted = kind != "script" and _is_terminal(sys.stdout if stdout else console.file)
-            shown = "\n".join(wrap(line, console.width) for line in text.split("\n")) if is_fitted else text
+        """Print a text if its kind is to be shown, and log it in any case."""
+        if self.verbose or self._should_show(text, kind):
+            should_wrap = kind != "script" and _is_terminal(sys.stdout if stdout else console.file)
+            shown = "\n".join(wrap(line, console.width) for line in text.split("\n")) if should_wrap else text
             if stdout:
-                print(shown, flush=kind != "script")  # a reader that stops early must not cost the results' page
+                print(shown, flush=kind != "script")  # a closed pipe must not fail before the results page is written
             else:
                 styled = Text(shown)
                 styled.highlight_regex(r"^(note|caution|warning|terms)(?=  )", "yellow")
@@ -67,18 +73,18 @@ class Printer:
             self.said.add(text)
         self.record(text)
 
-    def _is_wanted(self, text: str, kind: LineKind) -> bool:
-        has_own_ending = self.log is not None and self.command not in ("train", "evaluate")
+    def _should_show(self, text: str, kind: LineKind) -> bool:
+        has_own_summary = self.log is not None and self.command not in ("train", "evaluate")
         if kind == "closing":
-            return not has_own_ending
+            return not has_own_summary
         if kind == "script":
-            return has_own_ending or not self.is_brief
+            return has_own_summary or not self.is_brief
         if kind == "once":
             return text not in self.said
         return kind == "message"
 
     def record(self, text: str) -> None:
-        """Add a text to the log. It waits in memory while there is no run, or while the disk fails."""
+        """Append a text to the log. It is buffered in memory while there is no run, or while writing fails."""
         text = MedvidError.conceal(text)  # warnings and tracebacks may quote a patient's file too
         self.unlogged.extend(f"{time.strftime('%Y-%m-%d %H:%M:%S')}  {line}\n" for line in text.split("\n") if line)
         if self.log is not None:
@@ -93,33 +99,40 @@ def _is_terminal(stream: object) -> bool:
 
 
 def wrap(line: str, width: int) -> str:
-    """Break a line between words, and indent the rest to stand clear of its label."""
+    """Wrap a line at spaces. Continuation lines are indented past the line's label or its own indentation."""
     margin = len(line) - len(line.lstrip())
-    indent = label.end() if (label := _LABEL.match(line)) else margin + 2 if margin else 0
-    glued = _VERBATIM.sub(lambda found: found[0].replace(" ", "\0").replace("\t", "\1"), line)
-    lines = textwrap.fill(glued, width, subsequent_indent=" " * indent, break_long_words=False, break_on_hyphens=False)
-    lines = re.sub(r"^(\w+)\n +", lambda found: f"{found[1]:<8} ", lines)  # no label stands alone
-    return lines.replace("\0", " ").replace("\1", "\t")
+    indent = margin + 2 if margin else 0
+    if label := _LABEL.match(line):
+        indent = label.end()
+    # Replace the white space inside verbatim spans with control characters, at which textwrap does not break.
+    protected = _VERBATIM.sub(lambda match: match[0].replace(" ", "\0").replace("\t", "\1"), line)
+    wrapped = textwrap.fill(
+        protected, width, subsequent_indent=" " * indent, break_long_words=False, break_on_hyphens=False
+    )
+    wrapped = re.sub(r"^(\w+)\n +", lambda match: f"{match[1]:<8} ", wrapped)  # never leave a label alone on a line
+    return wrapped.replace("\0", " ").replace("\1", "\t")
 
 
 @contextmanager
 def open_console(command: str, verbose: bool = False) -> Iterator[Printer]:
-    """Let a printer show all lines until the block ends. Within another command, that one's printer stays."""
-    before = Progress.printer
-    Progress.printer = printer = before if isinstance(before, Printer) else Printer(command, verbose)
+    """Install a `Printer` for all progress lines until the block ends. A nested command reuses the outer one."""
+    previous_printer = Progress.printer
+    Progress.printer = printer = (
+        previous_printer if isinstance(previous_printer, Printer) else Printer(command, verbose)
+    )
     try:
         yield printer
     finally:
-        Progress.printer = before
+        Progress.printer = previous_printer
 
 
 @contextmanager
 def keep_log(folder: Path) -> Iterator[None]:
-    """Append to a folder's log the lines so far and those of the block, with Python's warnings and any final error."""
+    """Write the buffered lines and those of the block to a folder's log, with Python's warnings and any final error."""
     show_warning = warnings.showwarning
 
-    def log_warning(message: Warning | str, *where: Any, **more: Any) -> None:
-        show_warning(message, *where, **more)
+    def log_warning(message: Warning | str, *args: Any, **kwargs: Any) -> None:
+        show_warning(message, *args, **kwargs)
         printer.record(printable(f"warning  {message}"))
 
     with open_console("train") as printer:

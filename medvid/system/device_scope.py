@@ -1,30 +1,30 @@
-"""Choose the device for one command or call. Imports torch only if a GPU is asked for."""
+"""Select the device for the duration of one command or call. Imports torch only if a GPU is requested."""
 
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from medvid.system.device_choice import DEVICE, wanted_device
+from medvid.system.device_choice import DEVICE, get_requested_device
 
 
 @contextmanager
 def on_device(name: str | None) -> Iterator[None]:
-    """Compute on a device until the block ends; None: on the one that the environment chooses.
+    """Select a device until the block ends. With None, the environment's choice stays in effect.
 
     Raises:
         ConfigError: that device is not there.
     """
-    before = os.environ.get(DEVICE)
+    previous_name = os.environ.get(DEVICE)
     if name is not None:
         os.environ[DEVICE] = name
     try:
-        if wanted_device() not in ("auto", "cpu"):
+        if get_requested_device() not in ("auto", "cpu"):
             from medvid.system.devices import require_device
 
-            require_device(wanted_device())  # now, not after a download
+            require_device(get_requested_device())  # now, not after a download
         yield
     finally:
-        if before is None:
+        if previous_name is None:
             os.environ.pop(DEVICE, None)
         else:
-            os.environ[DEVICE] = before
+            os.environ[DEVICE] = previous_name

@@ -1,4 +1,4 @@
-"""Choose the device and start Accelerate on it, and let a model's layers choose their kernels for that device."""
+"""Device setup: create the Accelerator, set the TF32 and cuDNN flags, and select the kernel backends of a model."""
 
 import atexit
 import os
@@ -12,10 +12,10 @@ from accelerate.state import AcceleratorState, PartialState
 from torch import nn
 
 from medvid.formatting import counted
-from medvid.system.device_choice import wanted_device
+from medvid.system.device_choice import get_requested_device
 from medvid.system.groups import leave_groups
-from medvid.system.nvidia import cuda_works, need_no_compiler, unusable_card
-from medvid.system.spinning import spin_only_when_alone
+from medvid.system.nvidia import cuda_works, disable_triton_without_compiler, unusable_card
+from medvid.system.spinning import limit_spinning_under_load
 from medvid.system.workers import limit_threads
 from medvid_core.errors import ConfigError, MedvidError
 from medvid_core.optional_methods import find_methods
@@ -25,51 +25,62 @@ from medvid_core.runtime.processes import Accelerator
 def create_accelerator(precision: str = "no") -> Accelerator:
     """Return the Accelerate interface to the available processes: CPU, one GPU, or all that torchrun started.
 
-    ``--device`` or ``MEDVID_DEVICE`` may choose. An Apple GPU serves a single process: several would each train
-    separately there, so they share the CPU.
+    ``--device`` or ``MEDVID_DEVICE`` overrides the automatic choice. An Apple GPU is used only by a single process:
+    several processes could not synchronise their training on it, so they use the CPU.
 
     Raises:
         ConfigError: the chosen device is not there; or fp16 without a GPU, with which Accelerate would silently train
             in float32.
         MedvidError: another process has not started.
     """
-    alone = int(os.environ.get("WORLD_SIZE", "1")) == 1
-    wanted = wanted_device()
-    require_device(wanted)
-    gpu = (cuda_works() or (torch.backends.mps.is_available() and alone)) if wanted == "auto" else wanted != "cpu"
-    if gpu and not alone and (cards := torch.cuda.device_count()) < int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
-        raise ConfigError(
-            f"{os.environ['LOCAL_WORLD_SIZE']} processes were started on this machine, but PyTorch finds only "
-            f"{counted(cards, 'GPU')}, and each needs its own. Give torchrun --nproc_per_node {cards}, or accelerate "
-            f"launch --num_processes {cards}{' without --multi_gpu' if cards == 1 else ''}. Or add --device cpu."
-        )
-    if wanted.startswith("cuda:"):
-        torch.cuda.set_device(int(wanted.removeprefix("cuda:")))
-    if precision == "fp16" and not gpu:
+    is_single_process = int(os.environ.get("WORLD_SIZE", "1")) == 1
+    device_name = get_requested_device()
+    require_device(device_name)
+    if device_name == "auto":
+        uses_gpu = cuda_works() or (torch.backends.mps.is_available() and is_single_process)
+    else:
+        uses_gpu = device_name != "cpu"
+    if uses_gpu and not is_single_process:
+        _require_gpu_per_process()
+    if device_name.startswith("cuda:"):
+        torch.cuda.set_device(int(device_name.removeprefix("cuda:")))
+    if precision == "fp16" and not uses_gpu:
         raise ConfigError("train.precision=fp16 needs a GPU. On a CPU use bf16, or no for float32.")
     state = AcceleratorState._shared_state
-    if state and state.get("_mixed_precision") != precision:  # of an earlier run in this process
+    if state and state.get("_mixed_precision") != precision:  # left by an earlier run in this process
         AcceleratorState._reset_state()
-    earlier = PartialState._shared_state.get("device")
-    if alone and earlier is not None and (earlier.type != "cpu") != gpu:
+    previous_device = PartialState._shared_state.get("device")
+    if is_single_process and previous_device is not None and (previous_device.type != "cpu") != uses_gpu:
         AcceleratorState._reset_state(reset_partial_state=True)
     limit_threads()
-    spin_only_when_alone()
+    limit_spinning_under_load()
     try:
-        accelerator = Accelerator(cpu=not gpu, mixed_precision=precision)
+        accelerator = Accelerator(cpu=not uses_gpu, mixed_precision=precision)
     except torch.distributed.DistError as error:
-        why = str(error).partition("\n")[0]
-        raise MedvidError(f"The processes could not join: {why}. Look for an error on the other hosts.") from error
-    if alone and gpu and accelerator.device.type == "cuda":
-        # Without an index, other threads would take the device for the first card.
+        reason = str(error).partition("\n")[0]
+        raise MedvidError(f"The processes could not join: {reason}. Look for an error on the other hosts.") from error
+    if is_single_process and uses_gpu and accelerator.device.type == "cuda":
+        # Without an index, other threads would resolve the device to GPU 0.
         PartialState().device = accelerator.state.device = torch.device("cuda", torch.cuda.current_device())
     atexit.unregister(leave_groups)
     atexit.register(leave_groups)
     return accelerator
 
 
+def _require_gpu_per_process() -> None:
+    """Raise a ConfigError if more processes were started on this machine than it has GPUs."""
+    num_gpus = torch.cuda.device_count()
+    if num_gpus < int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
+        raise ConfigError(
+            f"{os.environ['LOCAL_WORLD_SIZE']} processes were started on this machine, but PyTorch finds only "
+            f"{counted(num_gpus, 'GPU')}, and each needs its own. Give torchrun --nproc_per_node {num_gpus}, or "
+            f"accelerate launch --num_processes {num_gpus}{' without --multi_gpu' if num_gpus == 1 else ''}. Or add "
+            "--device cpu."
+        )
+
+
 def create_local_accelerator(device: torch.device | str) -> Accelerator:
-    """Return a stand-in accelerator for a process that works alone. Accelerate's global state stays as it is.
+    """Return a minimal substitute for an Accelerator in a single process. Accelerate's global state is not changed.
 
     Raises:
         ConfigError: the device is not there.
@@ -79,37 +90,39 @@ def create_local_accelerator(device: torch.device | str) -> Accelerator:
     except (RuntimeError, AssertionError, TypeError) as error:
         raise ConfigError(f"device={device!r} cannot be used here. Give 'cpu', or a GPU that PyTorch finds.") from error
     limit_threads()
-    spin_only_when_alone()
-    alone = SimpleNamespace(device=torch.device(device), num_processes=1, process_index=0, is_main_process=True)
-    return cast(Accelerator, alone)
+    limit_spinning_under_load()
+    accelerator = SimpleNamespace(device=torch.device(device), num_processes=1, process_index=0, is_main_process=True)
+    return cast(Accelerator, accelerator)
 
 
 def require_device(name: str) -> None:
-    """Refuse a device that is not there, or that several processes cannot share; ``name`` as `wanted_device` gives it.
+    """Check that a device exists and suits the number of processes. ``name`` is a result of `get_requested_device`.
 
     Raises:
-        ConfigError: saying what to choose instead.
+        ConfigError: it does not; the message names an alternative.
     """
-    kind, _, number = name.partition(":")
-    if (number or kind == "mps") and int(os.environ.get("WORLD_SIZE", "1")) > 1:
-        instead = "cuda, and choose the GPUs with CUDA_VISIBLE_DEVICES" if number else "cpu"
-        raise ConfigError(f"Several processes cannot share {name}. Use --device {instead}.")
+    kind, _, index = name.partition(":")
+    if (index or kind == "mps") and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+        alternative = "cuda, and choose the GPUs with CUDA_VISIBLE_DEVICES" if index else "cpu"
+        raise ConfigError(f"Several processes cannot share {name}. Use --device {alternative}.")
     if kind == "mps" and not torch.backends.mps.is_available():
         raise ConfigError("PyTorch finds no Apple GPU (mps) here. Use --device auto or cpu.")
     if kind == "cuda" and not torch.cuda.is_available():
         raise ConfigError("PyTorch finds no CUDA GPU here. Use --device auto or cpu. For the reason: medvid-run doctor")
-    if number and int(number) >= (count := torch.cuda.device_count()):
-        known = "cuda:0" if count == 1 else f"cuda:0 to cuda:{count - 1}"
-        raise ConfigError(f"PyTorch finds {counted(count, 'GPU')}, so there is no {name}. Use --device {known}.")
-    if kind == "cuda" and not cuda_works(int(number or 0)):
+    if index and int(index) >= (num_gpus := torch.cuda.device_count()):
+        valid_names = "cuda:0" if num_gpus == 1 else f"cuda:0 to cuda:{num_gpus - 1}"
+        raise ConfigError(
+            f"PyTorch finds {counted(num_gpus, 'GPU')}, so there is no {name}. Use --device {valid_names}."
+        )
+    if kind == "cuda" and not cuda_works(int(index or 0)):
         raise ConfigError(f"This PyTorch has no kernels for {name}. Use another --device. {unusable_card()}".strip())
 
 
 @contextmanager
 def cuda_kernels(tf32: bool | None, cudnn_benchmark: bool | None) -> Iterator[None]:
-    """Set PyTorch's switches until the block ends; None leaves one as it is.
+    """Set PyTorch's TF32 and cuDNN benchmark flags until the block ends; None leaves a flag unchanged.
 
-    cuDNN keeps the first kernel that it has chosen for a shape. So trial steps need the switches of the run too.
+    cuDNN caches the first kernel that it selects for a shape, so trial steps must use the same flags as the run.
     """
     cudnn = torch.backends.cudnn
     with ExitStack() as stack:
@@ -127,7 +140,7 @@ def cuda_kernels(tf32: bool | None, cudnn_benchmark: bool | None) -> Iterator[No
 def _switch_tf32(library: Any, operations: Sequence[Any], is_allowed: bool) -> Iterator[None]:
     """Set a library's older ``allow_tf32`` and the newer ``fp32_precision`` of its operations, and restore both.
 
-    Kernels follow the newer switch. PyTorch refuses to read the older one while the two disagree, as they do in a
+    Kernels follow the newer flag. Reading the older one raises a RuntimeError while the two disagree, as they do in a
     program that has set only the newer.
     """
     precisions = [operation.fp32_precision for operation in operations]
@@ -143,18 +156,18 @@ def _switch_tf32(library: Any, operations: Sequence[Any], is_allowed: bool) -> I
     finally:
         library.allow_tf32 = was_allowed
         for operation, precision in zip(operations, precisions, strict=True):
-            operation.fp32_precision = "none"  # it follows the general switch again, if that gives its former value
+            operation.fp32_precision = "none"  # inherit the global flag again, if that gives the former value
             if operation.fp32_precision != precision:
                 operation.fp32_precision = precision
 
 
 class Placeable(Protocol):
-    """A part of a network that can be computed in several ways, such as a scan with kernels for some devices."""
+    """A module with several backends to choose from, such as a selective scan with kernels for some devices."""
 
     def place(self, device: torch.device, dtype: torch.dtype, trained: bool) -> tuple[str, str] | tuple[str, str, bool]:
         """Choose how to compute on a device; return the name of the backend and the reason.
 
-        A third item, if True, says that the choice is routine: then it is only logged.
+        An optional third item, if True, marks the choice as routine: it is then logged, but not displayed.
 
         ``trained`` means that the model is already trained and only used here: if the backend it was trained with is
         not available, another one is chosen that gives the same results up to rounding.
@@ -167,7 +180,7 @@ class Placeable(Protocol):
 def choose_backends(
     model: nn.Module, device: torch.device, precision: str = "no", trained: bool = False
 ) -> dict[str, Any] | None:
-    """Let the parts of a model choose how they are computed (see `Placeable`); None if none has a choice.
+    """Call `Placeable.place` on every module that has it, and return the chosen backends; None if no module has it.
 
     Args:
         model: any model.
@@ -176,34 +189,38 @@ def choose_backends(
         trained: whether the model is already trained and only used here.
 
     Returns:
-        ``backend`` and ``reason``; joined by commas if parts chose differently. ``is_routine`` marks a routine choice.
+        ``backend`` and ``reason``, joined by commas if modules chose differently. ``is_routine`` marks a routine one.
 
     Raises:
         ConfigError: a requested backend cannot be used here.
     """
     dtype = {"no": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}[precision]
     if device.type == "cuda":
-        need_no_compiler()
-    parts = [find_methods(module) for module in model.modules()]
+        disable_triton_without_compiler()
+    module_methods = [find_methods(module) for module in model.modules()]
+    place_methods = [methods.place for methods in module_methods if methods.place is not None]
     try:
-        choices = list(dict.fromkeys(part.place(device, dtype, trained) for part in parts if part.place is not None))
+        choices = list(dict.fromkeys(place(device, dtype, trained) for place in place_methods))  # unique, in order
     except ValueError as error:
         raise ConfigError(str(error)) from error
     if not choices:
         return None
     if len(choices) == 1:
         name, reason, *is_routine = choices[0]
-        return {"backend": name, "reason": reason, **({"is_routine": True} if any(is_routine) else {})}
+        summary: dict[str, Any] = {"backend": name, "reason": reason}
+        if any(is_routine):
+            summary["is_routine"] = True
+        return summary
     return {
         "backend": ", ".join(name for name, *_ in choices),
         "reason": ", ".join(f"{name} {reason}" for name, reason, *_ in choices),
     }
 
 
-def check_processes(found: int, expected: int | None) -> None:
-    """Refuse to run with another number of processes than the user meant to start."""
-    if expected is not None and found != expected:
+def check_processes(actual: int, expected: int | None) -> None:
+    """Raise a ConfigError if the number of running processes differs from ``--expect-processes``."""
+    if expected is not None and actual != expected:
         raise ConfigError(
-            f"{found} process(es) are running, but --expect-processes says {expected}. On a CPU start them with: "
+            f"{actual} process(es) are running, but --expect-processes says {expected}. On a CPU start them with: "
             f"torchrun --nproc_per_node {expected} -m medvid …"
         )

@@ -1,4 +1,4 @@
-"""What a run records about its machine: versions, the command, time and memory."""
+"""Provenance for a run's record: library versions, hardware, the command line, the time and peak memory."""
 
 import datetime
 import importlib.metadata
@@ -41,19 +41,19 @@ _COMMAND: ContextVar[list[str]] = ContextVar("command")
 
 
 @contextmanager
-def record_command_as(words: list[str]) -> Iterator[None]:
-    """Let a call from Python be recorded as the command line that does the same."""
-    with _COMMAND.set(words):
+def record_command_as(arguments: list[str]) -> Iterator[None]:
+    """Record a call of the Python API as the equivalent command line, until the block ends."""
+    with _COMMAND.set(arguments):
         yield
 
 
 def get_command_line() -> list[str]:
     """Return the command line that started this process, or that stands for the present call."""
-    if words := _COMMAND.get(None):
-        return words
+    if arguments := _COMMAND.get(None):
+        return arguments
     program = Path(sys.argv[0])
-    as_module = program.name == "__main__.py" and program.parent.name == "medvid"
-    return ["medvid-run" if as_module else program.name, *sys.argv[1:]]
+    is_run_as_module = program.name == "__main__.py" and program.parent.name == "medvid"
+    return ["medvid-run" if is_run_as_module else program.name, *sys.argv[1:]]
 
 
 def describe_environment(registry: Registry, device: torch.device, processes: int) -> dict[str, Any]:
@@ -76,12 +76,12 @@ def describe_environment(registry: Registry, device: torch.device, processes: in
 
 
 def describe_device(device: torch.device) -> str:
-    """Return the name of a card, or the architecture of the processor with its name where Linux gives one."""
+    """Return the name of the GPU, or the CPU's architecture and, on Linux, its model name."""
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)
     with suppress(OSError):
-        if found := re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text("utf-8", "replace")):
-            return f"{platform.machine()}, {found[1]}"
+        if match := re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text("utf-8", "replace")):
+            return f"{platform.machine()}, {match[1]}"
     return f"{platform.machine()}, CPU"
 
 
@@ -97,15 +97,15 @@ def measure_peak_mib(device: torch.device) -> float:
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device) / 2**20
     if device.type == "mps":
-        return torch.mps.driver_allocated_memory() / 2**20  # which is not given back by itself
+        return torch.mps.driver_allocated_memory() / 2**20  # the driver keeps its memory, so this is the peak
     return measure_process_peak_mib()
 
 
 def measure_process_peak_mib() -> float:
     """Return the largest memory that this process has held, in MiB."""
     with suppress(OSError):  # on Linux, ru_maxrss begins at the peak of the parent
-        if found := re.search(rb"VmHWM:\s+(\d+) kB", Path("/proc/self/status").read_bytes()):
-            return int(found[1]) / 2**10
+        if match := re.search(rb"VmHWM:\s+(\d+) kB", Path("/proc/self/status").read_bytes()):
+            return int(match[1]) / 2**10
     if sys.platform == "win32":
         import psutil
 
@@ -113,4 +113,4 @@ def measure_process_peak_mib() -> float:
     import resource
 
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return peak / (2**20 if sys.platform == "darwin" else 2**10)  # bytes there, KiB here
+    return peak / (2**20 if sys.platform == "darwin" else 2**10)  # bytes on macOS, KiB elsewhere

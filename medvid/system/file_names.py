@@ -1,4 +1,4 @@
-"""Turn any text into a name that every file system accepts."""
+"""Portable file names for arbitrary text, and natural sorting of names."""
 
 import itertools
 import ntpath
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from medvid_core.io.files import hash_text
 
-_LONGEST = 150
+_MAX_NAME_BYTES = 150
 DIGITS = re.compile(r"([0-9]+)")
 
 
@@ -20,24 +20,24 @@ def safe_names(texts: Sequence[str]) -> list[str]:
     Names that would then be the same, or differ in case only, get a short hash of their text. Names reserved by Windows
     are changed.
     """
-    clean = [_clean(text) for text in texts]
-    count = Counter(name.casefold() for name in clean)
+    sanitised = [_sanitise(text) for text in texts]
+    name_counts = Counter(name.casefold() for name in sanitised)
     names = [
-        name if count[name.casefold()] == 1 else f"{name}-{hash_text(text)}"
-        for name, text in zip(clean, texts, strict=True)
+        name if name_counts[name.casefold()] == 1 else f"{name}-{hash_text(text)}"
+        for name, text in zip(sanitised, texts, strict=True)
     ]
     taken = set[str]()
-    for place, name in enumerate(names):
-        numbered = (name if number == 1 else f"{name}-{number}" for number in itertools.count(1))
-        names[place] = next(free for free in numbered if free.casefold() not in taken)
-        taken.add(names[place].casefold())
+    for index, name in enumerate(names):
+        candidates = (name if number == 1 else f"{name}-{number}" for number in itertools.count(1))
+        names[index] = next(candidate for candidate in candidates if candidate.casefold() not in taken)
+        taken.add(names[index].casefold())
     return names
 
 
-def _clean(text: str) -> str:
+def _sanitise(text: str) -> str:
     name = re.sub(r"[^\w.=+-]+", "_", unicodedata.normalize("NFC", text)).strip("._-")
-    if len(name.encode()) > _LONGEST:  # file systems count bytes; beginnings may be the same, as in long paths
-        name = f"{name.encode()[:_LONGEST].decode(errors='ignore')}-{hash_text(text)}"
+    if len(name.encode()) > _MAX_NAME_BYTES:  # file systems count bytes; beginnings may be the same, as in long paths
+        name = f"{name.encode()[:_MAX_NAME_BYTES].decode(errors='ignore')}-{hash_text(text)}"
     return f"case-{name}" if not name or ntpath.isreserved(name) else name
 
 
@@ -46,12 +46,12 @@ def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
 
     Texts that differ only in case or leading zeros are sorted as plain text.
     """
-    parts = DIGITS.split(text)  # text, digits, text, digits, …, text
-    keys = [_number_key(part) if place % 2 else (1, 0, part.lower()) for place, part in enumerate(parts) if part]
+    tokens = DIGITS.split(text)  # text, digits, text, digits, …, text
+    keys = [_number_key(token) if index % 2 else (1, 0, token.lower()) for index, token in enumerate(tokens) if token]
     return (*keys, (-1, 0, text))
 
 
 def _number_key(digits: str) -> tuple[int, int, str]:
-    """The key of a number: by length, then by digits, since Python refuses to parse thousands of them."""
+    """Return a number's sort key: its length, then its digits. ``int`` would reject thousands of digits."""
     digits = digits.lstrip("0")
     return 0, len(digits), digits

@@ -1,4 +1,4 @@
-"""The folder that a command writes to: reserved in one step when the command starts, and held until it ends."""
+"""Output folders: create and lock a command's folder atomically, and hold the lock until the command ends."""
 
 import datetime
 import os
@@ -18,7 +18,7 @@ from medvid_core.io.files import NoLocksError, locked
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import host_group
 
-_MOST_TRIES = 100_000
+_MAX_ATTEMPTS = 100_000
 
 
 @contextmanager
@@ -27,47 +27,47 @@ def reserved(
 ) -> Iterator[Path]:
     """Reserve a folder until the block ends or this process dies: no other command can take it meanwhile.
 
-    The folder stays with its lock, also if nothing was written: another command may be about to lock that file. It
-    then counts as empty. Only a ``new`` folder is removed, since no other command takes one that exists.
+    The folder and its lock file remain even if nothing was written, because another command may be about to lock that
+    file. It then counts as empty. Only an empty ``new`` folder is removed, since no other command can have chosen it.
 
     Args:
         accelerator: the processes. The main one takes the folder for all of them.
         folder: where to write.
         new: whether the folder must be new; if it exists, ``folder-1``, ``folder-2``, … is taken instead. Job
             arrays start many runs in the same second.
-        check: refuses a folder because of its content.
+        check: raises if the folder's content is unacceptable.
 
     Raises:
         DataError: on every process: another command works there, or the folder is refused or cannot be written to.
     """
-    with ExitStack() as held:
-        yield from_main(accelerator, lambda: held.enter_context(_reserved(folder, new, check)))
+    with ExitStack() as stack:
+        yield from_main(accelerator, lambda: stack.enter_context(_reserve_locally(folder, new, check)))
 
 
-def from_main[T](accelerator: Accelerator, find: Callable[[], T]) -> T:
-    """Return on every process what the main one finds: on other machines, a shared folder may look different.
+def from_main[T](accelerator: Accelerator, compute: Callable[[], T]) -> T:
+    """Call ``compute`` on the main process and broadcast the result. Other hosts may see a shared folder differently.
 
     Raises:
         MedvidError: on every process, if the main one raises it.
     """
-    answer: list[Any] = [None]
+    payload: list[Any] = [None]
     if accelerator.is_main_process:
         try:
-            answer[0] = find()
+            payload[0] = compute()
         except MedvidError as error:
-            answer[0] = error
+            payload[0] = error
     if accelerator.num_processes > 1:
-        distributed.broadcast_object_list(answer, src=0, group=host_group())
-    if isinstance(answer[0], MedvidError):
-        raise answer[0]
-    return cast(T, answer[0])
+        distributed.broadcast_object_list(payload, src=0, group=host_group())
+    if isinstance(payload[0], MedvidError):
+        raise payload[0]
+    return cast(T, payload[0])
 
 
 @contextmanager
-def _reserved(wanted: Path, new: bool, check: Callable[[Path], None] | None) -> Iterator[Path]:
-    """Take a folder for one process."""
-    folder = make_folder(wanted, new)
-    if check is not None and not os.path.lexists(folder / LOCK):  # a refused folder of the user's gets no such file
+def _reserve_locally(requested: Path, new: bool, check: Callable[[Path], None] | None) -> Iterator[Path]:
+    """Create, check and lock a folder in this process; see `reserved`."""
+    folder = make_folder(requested, new)
+    if check is not None and not os.path.lexists(folder / LOCK):  # leave no lock file in a folder that is rejected
         check(folder)
     with ExitStack() as after_release, alone(folder / LOCK):
         if new:
@@ -86,38 +86,41 @@ def _remove_if_empty(folder: Path) -> None:
 
 
 def remove_torn(folder: Path) -> None:
-    """Remove what killed processes left in a folder that the caller has reserved, and in those directly inside.
+    """Remove the temporary files of killed processes from a reserved folder and its direct subfolders.
 
-    Of a checkpoint, these are hidden gigabytes.
+    A partly written checkpoint may otherwise take up gigabytes in a hidden folder.
     """
     remove_abandoned(folder, own=True)
-    for inside in folder.glob("[!.]*/"):
-        remove_abandoned(inside, own=inside.name == "checkpoints")
+    for subfolder in folder.glob("[!.]*/"):
+        remove_abandoned(subfolder, own=subfolder.name == "checkpoints")
 
 
-def make_folder(wanted: Path, new: bool = False) -> Path:
+def make_folder(requested: Path, new: bool = False) -> Path:
     """Return a folder, which is made unless it exists. For ``new``, see `reserved`.
 
     Raises:
         DataError: it cannot be made.
     """
-    for number in range(_MOST_TRIES):
-        folder = wanted.with_name(f"{wanted.name}-{number}") if new and number else wanted
+    for attempt in range(_MAX_ATTEMPTS):
+        folder = requested.with_name(f"{requested.name}-{attempt}") if new and attempt else requested
         try:
             folder.mkdir(parents=True)
             return folder
         except FileExistsError as error:
-            if blocking := next((each for each in folder.parents if os.path.lexists(each) and not each.is_dir()), None):
-                what = _describe_non_folder(blocking)
-                raise DataError(f"{folder} cannot be made, as {blocking} is {what}. Choose another --out.") from error
+            non_folders = (parent for parent in folder.parents if os.path.lexists(parent) and not parent.is_dir())
+            if blocking := next(non_folders, None):
+                description = _describe_non_folder(blocking)
+                raise DataError(
+                    f"{folder} cannot be made, as {blocking} is {description}. Choose another --out."
+                ) from error
             if folder.is_dir() and not new:
                 return folder
             if not new:
-                what = _describe_non_folder(folder)
-                raise DataError(f"{folder} is {what}; it must be a folder. Choose another --out.") from None
+                description = _describe_non_folder(folder)
+                raise DataError(f"{folder} is {description}; it must be a folder. Choose another --out.") from None
         except OSError as error:
             raise DataError(f"The folder {folder} cannot be made: {error.strerror}. Choose another --out.") from error
-    raise DataError(f"The folder {wanted} cannot be made. Choose another --out.")
+    raise DataError(f"The folder {requested} cannot be made. Choose another --out.")
 
 
 def _describe_non_folder(path: Path) -> str:
@@ -126,23 +129,23 @@ def _describe_non_folder(path: Path) -> str:
 
 @contextmanager
 def alone(lock: Path) -> Iterator[None]:
-    """Keep other commands from writing what a lock file stands for; its folder must exist.
+    """Hold an exclusive lock on a lock file until the block ends. The file's folder must exist.
 
     Raises:
         DataError: another command is writing it, or the folder cannot be written to.
     """
-    with ExitStack() as held:
+    with ExitStack() as stack:
         try:
-            mine = held.enter_context(locked(lock))
+            is_acquired = stack.enter_context(locked(lock))
         except NoLocksError:
-            mine = True
+            is_acquired = True
             warnings.warn(
                 f"The file system of {lock.parent} has no locks. Make sure that only one command writes there.",
                 stacklevel=2,
             )
         except OSError as error:
             raise DataError(f"{lock.parent} cannot be written to: {error.strerror}. Choose another --out.") from error
-        if not mine:
+        if not is_acquired:
             raise DataError(
                 f"{lock.parent} is in use: {holder(lock)} is writing there. Wait until it has ended, or choose another "
                 "folder."
@@ -161,10 +164,10 @@ def run_folder(model: str, dataset: str) -> Path:
 
 
 def refuse_run(folder: Path) -> None:
-    """Refuse a folder that holds a run, unless it failed before it saved or logged anything.
+    """Check that a folder holds no run. A run that failed before it saved or logged anything may be overwritten.
 
     Raises:
-        DataError: naming it.
+        DataError: it holds one.
     """
     run = StoredRun(folder)
     if run.is_run and (any((run / name).exists() for name in (run.LOG, run.LAST, run.MODEL)) or run.status != "failed"):
@@ -172,7 +175,7 @@ def refuse_run(folder: Path) -> None:
 
 
 def holder(path: Path) -> str:
-    """Return, in words, who holds the lock of a file."""
+    """Describe the process that holds a lock file, for an error message."""
     try:
         pid, host = path.read_text("utf-8").split()
         since = time.strftime("%Y-%m-%d %H:%M", time.localtime(path.stat().st_mtime))

@@ -1,11 +1,11 @@
-"""Tell the errors of a GPU apart, and say what to do about them. Imports no torch until there is such an error."""
+"""Recognise out-of-memory and cuDNN errors, and suggest remedies. Imports torch only when such an error occurs."""
 
-_NO_ENGINE = "unable to find an engine"
-"""What PyTorch says of a convolution if no workspace of cuDNN fits into the memory, but also if cuDNN is broken."""
+_NO_ENGINE_MESSAGE = "unable to find an engine"
+"""PyTorch's error for a convolution if no cuDNN workspace fits into memory, but also if cuDNN is broken."""
 
 FREE_MEMORY = "Close other programs that use it, or add --device cpu."
 
-_MEND_CUDNN = (
+_FIX_CUDNN_ADVICE = (
     "remove other installations of CUDA and cuDNN from LD_LIBRARY_PATH (on Windows, PATH), or install PyTorch again"
 )
 
@@ -17,11 +17,11 @@ def is_out_of_memory(error: BaseException) -> bool:
     """
     text = f"{type(error).__name__}: {error}"
     phrases = ("OutOfMemoryError", "out of memory", "_ALLOC_FAILED", "ALLOCATION_FAILED", "Invalid buffer size")
-    return any(phrase in text for phrase in phrases) or (_NO_ENGINE in text and not _is_cudnn_broken())
+    return any(phrase in text for phrase in phrases) or (_NO_ENGINE_MESSAGE in text and not _is_cudnn_broken())
 
 
 def _is_cudnn_broken() -> bool:
-    """Whether even a tiny convolution finds no engine, although the card has room to load cuDNN's kernels."""
+    """Return whether even a tiny convolution fails, although 512 MiB are free for loading cuDNN's kernels."""
     import torch
 
     device = "cuda" if torch.cuda.is_initialized() else "cpu"  # type: ignore[no-untyped-call]
@@ -29,12 +29,12 @@ def _is_cudnn_broken() -> bool:
         with torch.no_grad():
             torch.nn.Conv2d(8, 8, 3, device="meta").to_empty(device=device)(torch.zeros(1, 8, 8, 8, device=device))
     except RuntimeError as error:
-        return _NO_ENGINE in str(error) and (device == "cpu" or torch.cuda.mem_get_info()[0] > 2**29)
+        return _NO_ENGINE_MESSAGE in str(error) and (device == "cpu" or torch.cuda.mem_get_info()[0] > 2**29)
     return False
 
 
 def explain_gpu_error(error: BaseException, occasion: str = "", remedy: str = FREE_MEMORY) -> str:
-    """Return sentences about a full GPU or a broken cuDNN, with PyTorch's own words; nothing for any other error.
+    """Return advice for an out-of-memory or cuDNN error, quoting PyTorch's message; empty for any other error.
 
     Args:
         error: any error.
@@ -45,13 +45,13 @@ def explain_gpu_error(error: BaseException, occasion: str = "", remedy: str = FR
         return ""
     first_line = str(error).strip().partition("\n")[0].rstrip(".") or type(error).__name__
     quotation = f"PyTorch said: {first_line}."
-    finds_no_engine = _NO_ENGINE in str(error)
+    finds_no_engine = _NO_ENGINE_MESSAGE in str(error)
     if is_out_of_memory(error):
-        other_cause = f" It says the same if cuDNN is broken. If the GPU has room, {_MEND_CUDNN}."
+        other_cause = f" It says the same if cuDNN is broken. If the GPU has room, {_FIX_CUDNN_ADVICE}."
         return f"The GPU's memory is full{occasion}. {remedy} {quotation}{other_cause if finds_no_engine else ''}"
     if finds_no_engine:
         return (
             "cuDNN does not work: even the smallest convolution fails. That happens if two of its versions are mixed, "
-            f"so {_MEND_CUDNN}. Until then, add --device cpu. {quotation}"
+            f"so {_FIX_CUDNN_ADVICE}. Until then, add --device cpu. {quotation}"
         )
     return ""

@@ -1,4 +1,4 @@
-"""Record the kernels that a function launches as a CUDA graph, and launch them again with one call.
+"""CUDA graphs: capture the kernels that a function launches, and replay them with one call.
 
 A small network's step consists of thousands of kernels that each take less time than Python needs to launch them. A
 replay runs no Python. It therefore computes the same only if the function launches the same kernels every time, on
@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves
 
 from medvid_core.runtime.transfers import copy_tensors
 
-_COPIES = ("_to_copy", "copy_")
+_COPY_OPERATORS = ("_to_copy", "copy_")
 
 
 class CaptureError(Exception):
@@ -52,7 +52,7 @@ class Graph[T]:
             raise CaptureError(str(error.__context__ or error).partition("\n")[0]) from None
 
     def replay(self, inputs: Sequence[Tensor] = ()) -> T:
-        """Return what the function makes of the inputs. The next replay overwrites the tensors in it."""
+        """Replay the graph on new inputs, and return its outputs. The next replay overwrites these tensors."""
         with torch.no_grad():
             copy_tensors(self._inputs, inputs)
         self._graph.replay()
@@ -67,9 +67,9 @@ def _get_capture_stream(device: int) -> torch.cuda.Stream:
 
 @contextmanager
 def warm_up() -> Iterator[list[str]]:
-    """Compute on the stream of captures, so that libraries prepare it. Yield a list of what would prevent a capture."""
+    """Run the block on the capture stream, so that libraries initialise it. Yield a list of obstacles to capture."""
     stream = _get_capture_stream(torch.cuda.current_device())
-    inspector = _Inspector()
+    inspector = _CaptureChecker()
     torch.cuda.synchronize()
     try:
         with torch.cuda.stream(stream), inspector:
@@ -80,7 +80,7 @@ def warm_up() -> Iterator[list[str]]:
 
 @contextmanager
 def allow_capture(groups: Sequence[dict[str, Any]]) -> Iterator[None]:
-    """Set the flag without which PyTorch refuses to capture an optimiser, and with which it warns of eager steps."""
+    """Set ``capturable`` on an optimiser's parameter groups for the block. PyTorch warns of eager steps with it."""
     for group in groups:
         group["capturable"] = True
     try:
@@ -90,7 +90,7 @@ def allow_capture(groups: Sequence[dict[str, Any]]) -> Iterator[None]:
             group["capturable"] = False
 
 
-class _Inspector(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class _CaptureChecker(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Lists the operators that a replay would skip or get wrong."""
 
     def __init__(self) -> None:
@@ -108,12 +108,12 @@ class _Inspector(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
 
 def _find_obstacle(operator: Any, arguments: Sequence[Any], tensors: Sequence[Tensor]) -> str:
-    """Say what keeps an operator with these inputs and outputs out of a graph; return an empty text if nothing does."""
+    """Return why an operator with these inputs and outputs cannot be captured; empty if it can."""
     name = operator.overloadpacket.__name__
     if not any(tensor.is_cuda for tensor in tensors):
         return "draws random numbers on the host" if torch.Tag.nondeterministic_seeded in operator.tags else ""
-    # Other operators take a single number of the host as an argument of their kernel.
-    host_tensors = [tensor for tensor in tensors if tensor.is_cpu and (tensor.ndim > 0 or name in _COPIES)]
+    # Except in a copy, a scalar CPU tensor is harmless: it is passed to the kernel by value.
+    host_tensors = [tensor for tensor in tensors if tensor.is_cpu and (tensor.ndim > 0 or name in _COPY_OPERATORS)]
     if host_tensors or name == "lift_fresh":  # the latter is how torch.tensor(values, device="cuda") shows
         return "copies between the host and the GPU"
     if name.startswith(("index", "_index")) and isinstance(arguments[1], list | tuple):

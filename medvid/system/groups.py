@@ -1,4 +1,4 @@
-"""End the communication between the processes of a run."""
+"""Shut down the ``torch.distributed`` process groups of a run."""
 
 from torch import distributed
 
@@ -6,9 +6,9 @@ from medvid_core.runtime.processes import HOST_GROUPS, host_group
 
 
 def leave_groups(have_all_finished: bool = False) -> None:
-    """Leave the groups of processes; gloo's threads, if left running, abort the interpreter at exit.
+    """Destroy the process groups; gloo's threads, if left running, abort the interpreter at exit.
 
-    Leaving NCCL's group waits for all other processes, so it is left only if they are known to have finished.
+    Destroying an NCCL group blocks until all processes do so, so that happens only if all are known to have finished.
     """
     if distributed.is_available() and distributed.is_initialized():
         if have_all_finished or distributed.get_backend() != "nccl":

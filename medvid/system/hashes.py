@@ -1,9 +1,9 @@
-"""Hashes of plain data that outlive the code that made them.
+"""Content hashes of plain data that stay stable when the code changes.
 
-Fingerprints of data and keys of cached results are made here. They contain no module path, no class name and no option
-at its default, so that neither moving a file nor adding an option invalidates a run or a prepared video. But if you
-change a default, or its meaning, the hash stays the same: change the version, too. That is ``version`` of the stage or
-`PreprocessorSpec` for prepared videos, and ``FORMAT`` in `medvid_core.runs.stored` for what runs remember.
+Data fingerprints and cache keys are computed here. They contain no module path, no class name and no option at its
+default, so that neither moving a file nor adding an option invalidates a run or a prepared video. But if you change a
+default, or its meaning, the hash stays the same: change the version, too. That is ``version`` of the pipeline step or
+`PreprocessorSpec` for prepared videos, and ``FORMAT`` in `medvid_core.runs.stored` for what runs store.
 """
 
 import dataclasses
@@ -23,9 +23,9 @@ import numpy as np
 from medvid_core.data.cases import Source
 from medvid_core.errors import ConfigError
 
-_json = json.JSONEncoder(sort_keys=True).encode
-_ATOMS = frozenset((str, int, float, bool, type(None)))
-_TEXTS: dict[type, Callable[[Any], str]] = {
+_encode_json = json.JSONEncoder(sort_keys=True).encode
+_SCALAR_TYPES = frozenset((str, int, float, bool, type(None)))
+_SCALAR_ENCODERS: dict[type, Callable[[Any], str]] = {
     str: quote,
     int: repr,
     bool: {True: "true", False: "false"}.__getitem__,
@@ -33,27 +33,27 @@ _TEXTS: dict[type, Callable[[Any], str]] = {
 }
 _type_name = functools.cache(str)  # NumPy takes microseconds to name a type
 OUR_PACKAGES = ("medvid", "medvid_core", "medvid_standard")
-"""Packages between which files may move: they were once one."""
+"""medvid's own packages. Their names are omitted from hashes, so that a reader may move between them."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Digested:
-    """The base of data that bring a hash of their content, so that fingerprints need not go through them."""
+    """Base class of data that carry a precomputed content hash, which a fingerprint uses instead of the content."""
 
     digest: str
 
 
 def hash_of(value: Any) -> str:
     """Return a hash of plain data (see `plain`): equal data have equal hashes, whatever the order of mappings."""
-    return hashlib.sha256(_json(plain(value)).encode()).hexdigest()
+    return hashlib.sha256(_encode_json(plain(value)).encode()).hexdigest()
 
 
 def hash_of_texts(texts: Iterable[str]) -> str:
-    """Return the `hash_of` a list, given the `text_of` each item. They are never all in memory."""
+    """Return the `hash_of` a list from the JSON of its items (`text_of`), without holding all of it in memory."""
     digest = hashlib.sha256(b"[")
     separator = b""
-    for some in itertools.batched(texts, 100, strict=False):
-        digest.update(separator + ", ".join(some).encode())
+    for chunk in itertools.batched(texts, 100, strict=False):
+        digest.update(separator + ", ".join(chunk).encode())
         separator = b", "
     digest.update(b"]")
     return digest.hexdigest()
@@ -61,36 +61,39 @@ def hash_of_texts(texts: Iterable[str]) -> str:
 
 def text_of(value: Any) -> str:
     """Return the JSON of `plain` data, with sorted keys."""
-    return _TEXTS[type(value)](value) if type(value) in _TEXTS else _json(plain(value))
+    return _SCALAR_ENCODERS[type(value)](value) if type(value) in _SCALAR_ENCODERS else _encode_json(plain(value))
 
 
 def texts_of(values: Sequence[Any]) -> Iterable[str]:
-    """Return the `text_of` each value. Sources and short tuples are written a column at a time, which is faster."""
+    """Apply `text_of` to all values. Sources and short tuples are encoded column by column, which is faster."""
     kinds = set(map(type, values))
     kind = kinds.pop() if len(kinds) == 1 else object
-    if kind in _TEXTS:
-        return map(_TEXTS[kind], values)
+    if kind in _SCALAR_ENCODERS:
+        return map(_SCALAR_ENCODERS[kind], values)
     if kind is Source:
-        return _source_texts(values)
+        return _encode_sources(values)
     if issubclass(kind, tuple) and 0 < len(values[0]) < len(values) and len(set(map(len, values))) == 1:
         columns = map(texts_of, zip(*values, strict=True))
         return [f"[{', '.join(row)}]" for row in zip(*columns, strict=True)]
     return map(text_of, values)
 
 
-def _source_texts(sources: Sequence[Source]) -> list[str]:
-    """Return the `text_of` each source. Most differ only in their options, so the rest is written once."""
-    texts, before, after = [], "", ""
-    latest: tuple[object, ...] = (object(),)
+def _encode_sources(sources: Sequence[Source]) -> list[str]:
+    """Apply `text_of` to sources. Most differ only in their options, so the JSON of the other fields is reused."""
+    texts = []
+    before = after = ""
+    previous_fields: tuple[object, ...] = (object(),)
     for source, options in zip(sources, texts_of([source.options for source in sources]), strict=True):
-        rest = source.as_recorded, source.ignore, source.kind, source.nonzero, source.reader, source.values
-        if any(map(operator.is_not, rest, latest, strict=False)):  # 1 and 1.0 are equal, but their texts are not
-            (before, after), latest = _around_options(*rest), rest
+        fields = source.as_recorded, source.ignore, source.kind, source.nonzero, source.reader, source.values
+        # Compare by identity: 1 and 1.0 are equal, but their JSON is not.
+        if any(map(operator.is_not, fields, previous_fields, strict=False)):
+            before, after = _encode_around_options(*fields)
+            previous_fields = fields
         texts.append(f"{before}{after}" if source.options is None else f'{before}"options": {options}, {after}')
     return texts
 
 
-def _around_options(
+def _encode_around_options(
     as_recorded: bool, ignore: int, kind: str, nonzero: bool, reader: str, values: Sequence[int]
 ) -> tuple[str, str]:
     """Return the text of a source before and after its options: the fields that differ from their default."""
@@ -101,28 +104,29 @@ def _around_options(
         before += f'"kind": {text_of(kind)}, '
     if nonzero:
         before += f'"nonzero": {text_of(nonzero)}, '
-    after = "" if (listed := text_of(values)) == "[]" else f', "values": {listed}'
+    values_json = text_of(values)
+    after = "" if values_json == "[]" else f', "values": {values_json}'
     return f"{{{before}", f'"reader": {quote(reader_name(reader))}{after}}}'
 
 
 def plain(value: Any) -> Any:
-    """Return data as JSON holds them: for dataclasses the options that differ from their default, for arrays a hash.
+    """Convert data to JSON types: a dataclass to its fields that differ from their default, and an array to a hash.
 
-    The class itself does not count: if there is a choice between two, give them a field that says which.
+    The class itself is not included. If two classes must be distinguished, give them a field that differs.
 
     Raises:
         ConfigError: the content of something cannot be determined.
     """
-    if type(value) in _ATOMS or isinstance(value, str | bool | int | float):
+    if type(value) in _SCALAR_TYPES or isinstance(value, str | bool | int | float):
         return value
     if isinstance(value, list | tuple | range):  # may hold thousands of paths or times
-        return list(value) if _ATOMS.issuperset(map(type, value)) else [plain(item) for item in value]
+        return list(value) if _SCALAR_TYPES.issuperset(map(type, value)) else [plain(item) for item in value]
     if isinstance(value, Digested):
         return value.digest
-    if isinstance(value, Source):  # what values mean counts, not their paths or where they were set
+    if isinstance(value, Source):  # hash how a source is interpreted, not where it is or where it was configured
         value = dataclasses.replace(value, paths=(), configured=False, url="")
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return _options(value)
+        return _get_non_default_fields(value)
     if isinstance(value, Mapping):
         return {str(key): plain(item) for key, item in value.items()}
     if isinstance(value, set | frozenset):
@@ -148,17 +152,18 @@ def plain(value: Any) -> Any:
     )
 
 
-def _options(value: Any) -> dict[str, Any]:
+def _get_non_default_fields(value: Any) -> dict[str, Any]:
     """Return the fields of a dataclass that differ from their default; a field ``reader`` is one of a `Source`."""
-    found = {}
+    fields = {}
     for field in dataclasses.fields(value):
-        mine, default = getattr(value, field.name), field.default
-        mine = reader_name(mine) if field.name == "reader" else plain(mine)
+        raw_value = getattr(value, field.name)
+        plain_value = reader_name(raw_value) if field.name == "reader" else plain(raw_value)
+        default = field.default
         if field.default_factory is not dataclasses.MISSING:
             default = field.default_factory()
-        if default is dataclasses.MISSING or mine != plain(default):
-            found[field.name] = mine
-    return found
+        if default is dataclasses.MISSING or plain_value != plain(default):
+            fields[field.name] = plain_value
+    return fields
 
 
 @functools.cache

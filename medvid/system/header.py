@@ -1,4 +1,4 @@
-"""Put parts of a record into words, for the headers of all commands that run a model."""
+"""Format entries of a run's record as the header lines that every command prints before it runs a model."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -18,21 +18,21 @@ def say_notes(display: Display, notes: Sequence[Note]) -> None:
 
 
 def weights_lines(weights: Mapping[str, str] | None) -> list[str]:
-    """Return the lines that name the weights a model starts from, and their terms; see `ModelInfo`."""
+    """Return the lines that name a model's initial weights and their licence terms; see `ModelInfo`."""
     if not weights or weights["name"] == RANDOM:
         return [f"weights: {RANDOM}"]
-    seen = f", trained on {weights['trained_on']}" if weights["trained_on"] else ""
-    return [f"weights: {weights['name']}{seen}", f"terms    {weights['terms'] or 'not stated'}"]
+    training_data = f", trained on {weights['trained_on']}" if weights["trained_on"] else ""
+    return [f"weights: {weights['name']}{training_data}", f"terms    {weights['terms'] or 'not stated'}"]
 
 
 def say_scan(display: Display, scan: Mapping[str, Any] | None) -> None:
-    """Say how a model's scans are computed, if it has any. A routine choice is a detail."""
+    """Show the backend of a model's selective scans, if it has any. A routine choice is only logged."""
     if scan is not None:
         display.say(f"scan     {scan['backend']}: {scan['reason']}", "detail" if scan.get("is_routine") else "once")
 
 
 def prepare_lines(record: Mapping[str, Any] | None, most: int | None = 5) -> list[str]:
-    """Return the lines that say what was prepared, with at most ``most`` remarks (None: all); none if nothing was."""
+    """Return a summary of the preprocessing, with at most ``max_remarks`` warnings (None: all); empty without any."""
     if not record:
         return []
     lines = [
@@ -40,7 +40,9 @@ def prepare_lines(record: Mapping[str, Any] | None, most: int | None = 5) -> lis
         f"{record['from_cache']} from the cache, {record['computed']} computed in {record['seconds']:.1f} s"
         + (f", {record['left_out']} could not be prepared" if record["left_out"] else "")
     ]
-    remarks = [f"note     {name}: {remark}" for name, found in record["remarks"].items() for remark in found]
-    shown = remarks[:most]
-    more = len(remarks) - len(shown)
-    return [*lines, *shown, *([f"note     … and {more} more such remarks, see the record"] if more else [])]
+    remarks = [f"note     {name}: {remark}" for name, texts in record["remarks"].items() for remark in texts]
+    shown_remarks = remarks[:most]
+    lines += shown_remarks
+    if num_omitted := len(remarks) - len(shown_remarks):
+        lines.append(f"note     … and {num_omitted} more such remarks, see the record")
+    return lines

@@ -1,4 +1,4 @@
-"""Spread the host's work on single frames over several cores, so that it keeps up with a GPU."""
+"""A pool of helper threads that parallelises per-frame CPU work, so that it keeps up with a GPU."""
 
 import functools
 import itertools
@@ -9,32 +9,32 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import cv2
 
-from medvid.system.background import Job, Worker, has_safe_readers, is_helper, make_helper
+from medvid.system.background import Job, Worker, has_safe_readers, is_helper, mark_as_helper
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 
-_MOST_HELPERS = 8
+_MAX_HELPERS = 8
 """More threads would only wait for Python's global lock."""
 
-_starting = threading.RLock()
+_startup_lock = threading.RLock()
 
 
 def count_helpers() -> int:
-    """Return the number of threads that may work at once. OpenCV's follows the cores that this process may use."""
-    return max(1, min(_MOST_HELPERS, cv2.getNumThreads()))
+    """Return how many helper threads to use. OpenCV's thread count reflects the cores available to this process."""
+    return max(1, min(_MAX_HELPERS, cv2.getNumThreads()))
 
 
 def start_helpers(count: int) -> list[Worker]:
-    """Return workers that use a core each: their jobs start no further threads, and neither does PyTorch in them."""
+    """Start single-core worker threads: neither their jobs nor PyTorch start further threads inside them."""
     import torch
 
     def use_one_core() -> None:
-        make_helper()
+        mark_as_helper()
         torch.get_num_threads()  # PyTorch sets up a thread at its first use, which would undo the next line
         torch.set_num_threads(1)
 
     helpers = [Worker("medvid-helper") for _ in range(count)]
-    with _starting:
+    with _startup_lock:
         threads = torch.get_num_threads()
         try:
             for helper in helpers:
@@ -45,17 +45,20 @@ def start_helpers(count: int) -> list[Worker]:
 
 
 @functools.cache
-def _get_shared_helpers(process: int, count: int) -> list[Worker]:
-    """Return the helpers that live as long as a process. A forked one lacks those of its parent."""
+def _get_shared_helpers(pid: int, count: int) -> list[Worker]:
+    """Return the process-wide helper threads. ``pid`` is a cache key, since a forked process inherits no threads."""
     return start_helpers(count)
 
 
 def map_on_cores[T, R](function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
-    """Yield the results of a function that only computes, in order. A few items are worked on at a time."""
+    """Map a side-effect-free function over items in the helper threads, and yield the results in order.
+
+    Only about one item per thread is in flight at a time, which bounds the memory.
+    """
     if is_helper() or (count := count_helpers()) == 1:
         yield from map(function, items)
         return
-    with _starting:
+    with _startup_lock:
         helpers = _get_shared_helpers(os.getpid(), count)
     jobs = deque[Job[R]]()
     for helper, item in zip(itertools.cycle(helpers), items, strict=False):
@@ -67,7 +70,7 @@ def map_on_cores[T, R](function: Callable[[T], R], items: Iterable[T]) -> Iterat
 
 
 def measure_readable[T](measure: Callable[[Case], T], videos: Sequence[Case]) -> list[tuple[Case, T]]:
-    """Return each video that can be read with its result, in order. Several are read at once if that is safe."""
+    """Return (video, ``measure(video)``) pairs in order, skipping unreadable videos. Parallel if readers allow it."""
 
     def try_video(video: Case) -> tuple[Case, T] | None:
         try:

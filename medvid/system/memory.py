@@ -1,4 +1,4 @@
-"""Measure the memory that some work takes on a device."""
+"""Measure the peak memory of a computation, and the free memory of a GPU."""
 
 import weakref
 from collections.abc import Callable
@@ -10,16 +10,16 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 
 def peak_bytes(step: Callable[[], object], device: torch.device) -> float:
-    """Return the most memory that the tensors made by a call take at one time."""
+    """Call ``step``, and return the peak size in bytes of the tensors that it allocates."""
     if device.type == "cuda":
         torch.cuda.reset_peak_memory_stats(device)
         before = torch.cuda.memory_allocated(device)
         step()
         return int(torch.cuda.max_memory_allocated(device) - before)
-    tensors = _Tensors()
-    with tensors:
+    tracker = _TensorMemoryTracker()
+    with tracker:
         step()
-    return tensors.peak
+    return tracker.peak
 
 
 def measure_room(device: torch.device) -> int:
@@ -29,7 +29,7 @@ def measure_room(device: torch.device) -> int:
     return min(free + torch.cuda.memory_reserved(device), allowed) - torch.cuda.memory_allocated(device)
 
 
-class _Tensors(TorchDispatchMode):
+class _TensorMemoryTracker(TorchDispatchMode):
     """Counts the bytes of the tensors that operations return, as long as they live."""
 
     def __init__(self) -> None:
@@ -37,12 +37,16 @@ class _Tensors(TorchDispatchMode):
         self.sizes: dict[int, int] = {}
         self.peak = 0
 
-    def __torch_dispatch__(self, operation: Any, types: Any, inputs: Any = (), named: Any = None) -> Any:
-        result = operation(*inputs, **(named or {}))
-        if operation.is_view or operation._schema.is_mutable:  # these return what exists
+    def __torch_dispatch__(self, operation: Any, types: Any, inputs: Any = (), kwargs: Any = None) -> Any:
+        result = operation(*inputs, **(kwargs or {}))
+        if operation.is_view or operation._schema.is_mutable:  # views and in-place operations allocate nothing
             return result
-        for tensor in result if isinstance(result, tuple | list) else [result]:
-            if isinstance(tensor, Tensor) and id(storage := tensor.untyped_storage()) not in self.sizes:
+        outputs = result if isinstance(result, tuple | list) else [result]
+        for output in outputs:
+            if not isinstance(output, Tensor):
+                continue
+            storage = output.untyped_storage()
+            if id(storage) not in self.sizes:
                 self.sizes[id(storage)] = storage.nbytes()
                 weakref.finalize(storage, self.sizes.pop, id(storage))
         self.peak = max(self.peak, sum(self.sizes.values()))

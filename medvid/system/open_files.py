@@ -1,4 +1,4 @@
-"""Let go of the user's files when a call ends: Windows cannot move or delete a file that is open or mapped."""
+"""Close the user's files when a call ends: Windows cannot move or delete a file that is open or mapped."""
 
 import sys
 from collections.abc import Iterator

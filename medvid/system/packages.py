@@ -1,6 +1,6 @@
-"""medvid's own packages: what each offers, and the command that installs one into this environment.
+"""A catalogue of medvid's own plugin packages, used to suggest the command that installs a missing one.
 
-Their names are not on a package index, so a missing one is taken from where the core came from.
+They are not published on a package index, so a missing one is installed from the same source as the core.
 """
 
 import importlib.metadata
@@ -88,19 +88,20 @@ PACKAGES = {
 
 
 def how_to_get(kind: str, name: str) -> str:
-    """Return a sentence that says which missing package offers a name, and how to install it; else an empty string.
+    """Return a sentence that names the missing package for a component, and its install command; else an empty string.
 
     Args:
         kind: ``model``, ``command``, ``dataset``, …
         name: as users type it, or ``distribution/name`` as model files store it.
     """
-    home, _, short = name.rpartition("/")
+    stored_distribution, _, short_name = name.rpartition("/")
     for distribution, package in PACKAGES.items():
-        offered = short in package.offers.get(kind, "").split(", ") and home in ("", CORE, distribution)
-        if short and offered and not _installed(distribution):
-            return f"The {kind} {short!r} is in the package {distribution}. Type: {install_command(distribution)}"
+        is_listed = short_name in package.offers.get(kind, "").split(", ")
+        is_offered = is_listed and stored_distribution in ("", CORE, distribution)
+        if short_name and is_offered and not _installed(distribution):
+            return f"The {kind} {short_name!r} is in the package {distribution}. Type: {install_command(distribution)}"
     if kind not in ("model", "command") and not _installed(STANDARD):
-        return f"The {kind} {short!r} may be in the package {STANDARD}. Type: {install_command(STANDARD)}"
+        return f"The {kind} {short_name!r} may be in the package {STANDARD}. Type: {install_command(STANDARD)}"
     return ""
 
 
@@ -110,26 +111,27 @@ def install_command(*requirements: str) -> str:
     Args:
         requirements: as pip takes them, such as ``medvid-vivim``, ``medvid-standard[dicom]`` or ``timm``; and options.
     """
-    words: list[str] = []
+    arguments: list[str] = []
     for requirement in requirements:
         name, extras = re.findall(r"([\w.-]*)(\[.*\])?", requirement)[0]
         if name in PACKAGES and not _installed(name):
             for needed in PACKAGES[name].needs:  # pip does not find them by itself
-                words += [] if _installed(needed) else _source(needed)
-            words += _source(name, extras)
+                if not _installed(needed):
+                    arguments += _build_install_arguments(needed)
+            arguments += _build_install_arguments(name, extras)
         else:  # an installed package is not looked up, so its name is enough to add an extra
-            words.append(quoted(requirement))
-    return " ".join([pip_command(), *dict.fromkeys(words)])
+            arguments.append(quoted(requirement))
+    return " ".join([pip_command(), *dict.fromkeys(arguments)])
 
 
-def _source(name: str, extras: str = "") -> list[str]:
-    """Return the words that name a missing package: in the core's git repository or checkout, or among wheels."""
+def _build_install_arguments(name: str, extras: str = "") -> list[str]:
+    """Return pip's arguments for a missing package: from the core's git repository or checkout, or from wheels."""
     origin = parse_json(read_own_metadata("direct_url.json") or "{}")
     folder = f"plugins/{PACKAGES[name].folder}"
     if "vcs_info" in origin:
         return [quoted(f"{name}{extras} @ git+{origin['url']}@{origin['vcs_info']['commit_id']}#subdirectory={folder}")]
-    if "dir_info" in origin and (place := Path.from_uri(origin["url"]) / folder).is_dir():
-        return [("-e " if origin["dir_info"].get("editable") else "") + quoted(f"{shorten_path(place)}{extras}")]
+    if "dir_info" in origin and (checkout := Path.from_uri(origin["url"]) / folder).is_dir():
+        return [("-e " if origin["dir_info"].get("editable") else "") + quoted(f"{shorten_path(checkout)}{extras}")]
     return ["--find-links FOLDER_OF_WHEELS", quoted(f"{name}{extras}")]  # installers do not record that folder
 
 

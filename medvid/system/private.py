@@ -1,4 +1,4 @@
-"""The place for temporary files that may show patients, and errors that may name them."""
+"""Patient privacy: private temporary folders, and errors whose text must not be stored because it names patients."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ from pathlib import Path
 from medvid.system.abandoned import remove_abandoned
 from medvid_core.io.files import scratch
 
-_JANITOR = """
+_CLEANUP_SCRIPT = """
 import os, shutil, signal, sys, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 sys.stdin.buffer.readline()
@@ -22,7 +22,7 @@ for pause in (0, 0.1, 1, 3):  # loading processes may outlive their parent for a
 
 
 def mark_identifying(error: Exception) -> None:
-    """Note that an error may name patients. The user needs these names to mend the data, but no file may hold them."""
+    """Flag an error that may name patients. The user needs the names to fix the data, but no file may store them."""
     vars(error)["may_name_patients"] = True
 
 
@@ -40,7 +40,7 @@ def describe_for_record(error: BaseException) -> str:
 def open_private_folder(cache: Path | str) -> Iterator[Path]:
     """Yield a `scratch` folder that only this user can open, on the disk that the user has chosen with ``cache``.
 
-    If ``cache`` is empty, the folder lies in the system's temporary folder. Those of killed processes are removed.
+    If ``cache`` is empty, the system's temporary folder is used. Folders left there by killed processes are removed.
     """
     parent = Path(cache or tempfile.gettempdir()).expanduser().absolute()
     parent.mkdir(parents=True, exist_ok=True)
@@ -51,13 +51,13 @@ def open_private_folder(cache: Path | str) -> Iterator[Path]:
 
 @contextmanager
 def remove_after_exit(folder: Path) -> Iterator[None]:
-    """Let a small process remove a folder at the end of the block, or once this process has died.
+    """Start a small process that removes a folder at the end of the block, or as soon as this process has died.
 
     Raises:
         OSError: no process can be started.
     """
-    janitor = subprocess.Popen(
-        [sys.executable, "-I", "-S", "-c", _JANITOR, str(folder)],
+    cleanup_process = subprocess.Popen(
+        [sys.executable, "-I", "-S", "-c", _CLEANUP_SCRIPT, str(folder)],
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
@@ -67,4 +67,4 @@ def remove_after_exit(folder: Path) -> Iterator[None]:
     try:
         yield
     finally:
-        janitor.communicate(b"\n")  # closing the pipe is not enough: forked processes hold it too
+        cleanup_process.communicate(b"\n")  # closing the pipe is not enough: forked processes hold it too

@@ -1,4 +1,4 @@
-"""What the user sees during a run: bars on a terminal; elsewhere, such as in a cluster's log, a line now and then."""
+"""Progress display: Rich bars on a terminal, and periodic text lines elsewhere, such as in a cluster's log."""
 
 import itertools
 import math
@@ -18,14 +18,15 @@ from medvid.formatting import printable
 from medvid.system.clocks import TimeLeft
 from medvid_core.runtime.display import Display, LineKind
 
-SOONEST_S, LATEST_S = 5.0, 30.0
-"""Seconds between lines if there are no bars: few at first, more in a long run, whose log would grow too long."""
+MIN_LINE_INTERVAL_S = 5.0
+MAX_LINE_INTERVAL_S = 30.0
+"""Without bars, the interval between progress lines grows from the minimum to this maximum, to keep the log short."""
 
 _PAUSE_S = 15
 
 
-class _Remaining(TimeRemainingColumn):
-    """The time left: a task's own estimate if it has one, else Rich's, which leaves out the first item."""
+class _TimeLeftColumn(TimeRemainingColumn):
+    """The column of remaining time: the task's field ``left`` if it has one, else Rich's estimate."""
 
     def render(self, task: Task) -> Text:
         return Text(task.fields["left"], "progress.remaining") if "left" in task.fields else super().render(task)
@@ -35,29 +36,29 @@ class Progress(Display):
     """Bars and lines on standard error; silent on all but the main process."""
 
     printer: ClassVar[Callable[..., None]] = lambda console, line, *_: console.print(line, soft_wrap=True)
-    """Gets the console and the arguments of `say`. During a command, the program puts its own in this place."""
+    """Called with the console and the arguments of `say`. During a command, `console.Printer` replaces it."""
 
     def __init__(self, enabled: bool = True) -> None:
         self.enabled = enabled
-        self.console = Console(  # in a notebook, Rich would go past the stream, and past whoever mutes it
+        self.console = Console(  # in Jupyter mode, Rich would bypass sys.stderr, so that it could not be muted
             stderr=True, quiet=not enabled, highlight=False, markup=False, emoji=False, force_jupyter=False
         )
         self._bars = Bars(
             TextColumn("{task.description}", markup=False),
             BarColumn(),
             MofNCompleteColumn(),
-            _Remaining(),
+            _TimeLeftColumn(),
             TextColumn("{task.fields[note]}", markup=False),
             console=self.console,
             transient=True,
             disable=not enabled or not sys.stderr.isatty(),
         )
-        self._training: int | None = None
+        self._training_task: int | None = None
         self._score = ""
         self.time_left = TimeLeft(0, 0, 1)
-        self._live: Any = None
+        self._stream_task: Any = None
         self._tracked: tuple[Any, str] | None = None
-        self._began = self._said_at = time.monotonic()
+        self._start_time = self._last_line_time = time.monotonic()
 
     def __reduce__(self) -> tuple[type[Progress], tuple[bool]]:
         return type(self), (self.enabled,)  # a copy begins without bars, whose locks cannot be copied
@@ -74,32 +75,32 @@ class Progress(Display):
 
         Args:
             line: the text.
-            kind: a ``message`` is shown, and a ``detail`` is not. A line to say ``once`` is not repeated word for
-                word, as it would be for each fold. ``closing`` lines sum up a command, and are left out for each of
-                several runs. A line for a ``script`` is left out where a terminal shows those instead.
+            kind: a ``message`` is shown, and a ``detail`` is not. A ``once`` line is shown only the first time, not
+                again for each fold. A ``closing`` line summarises a command, and is omitted for the single runs of a
+                command that makes several. A ``script`` line is for machines: a terminal shows the summary instead.
             stdout: whether a command prints the line to standard output.
         """
         if self.enabled:
             Progress.printer(self.console, printable(line), kind, stdout)
         if kind != "detail":
-            self._said_at = time.monotonic()
+            self._last_line_time = time.monotonic()
 
-    def _in_a_line(self, line: str) -> None:
+    def _print_periodically(self, line: str) -> None:
         """Print a line if no bar shows the progress and nothing was printed for a while."""
         now = time.monotonic()
-        pause = min(max(SOONEST_S, (now - self._began) / 20), LATEST_S)
-        if self._bars.disable and now - self._said_at > pause:
+        interval_s = min(max(MIN_LINE_INTERVAL_S, (now - self._start_time) / 20), MAX_LINE_INTERVAL_S)
+        if self._bars.disable and now - self._last_line_time > interval_s:
             self.say(line)
 
     def start_training(self, total: int, done: int, per_epoch: int, validate_every: int) -> None:
         """Show the bar of training steps."""
-        self._training = int(self._bars.add_task("training", total=total, completed=done, note="", left=""))
-        self._steps = total
-        self._began = time.monotonic()
+        self._training_task = int(self._bars.add_task("training", total=total, completed=done, note="", left=""))
+        self._total_steps = total
+        self._start_time = time.monotonic()
         self.time_left = TimeLeft(total, done, per_epoch, validate_every)
 
     def time_validation(self) -> AbstractContextManager[None]:
-        """Enclose a validation, so that the time left allows for those to come."""
+        """Time the enclosed validation, so that the estimate of the remaining time includes future validations."""
         return self.time_left.validation()
 
     def show_score(self, metric: str, value: float) -> None:
@@ -108,18 +109,19 @@ class Progress(Display):
 
     def show_step(self, step: int, loss: float) -> None:
         """Advance the training bar."""
-        if self._training is not None:
+        if self._training_task is not None:
             self.time_left.stepped(step)
             note = self._score or f"loss {loss:.4f}"
-            left = self.time_left.text()
-            self._bars.update(self._training, completed=step, note=note, left=left)  # type: ignore[arg-type]
-            self._in_a_line(f"training: step {step} of {self._steps}, {note}{left and f', {left}'}")
+            time_left = self.time_left.text()
+            self._bars.update(self._training_task, completed=step, note=note, left=time_left)  # type: ignore[arg-type]
+            line = f"training: step {step} of {self._total_steps}, {note}"
+            self._print_periodically(f"{line}, {time_left}" if time_left else line)
 
     def live(self, line: str) -> None:
         """Show the current state of a stream, replacing the previous one."""
-        if self._live is None:
-            self._live = self._bars.add_task("streaming", total=None, note="")
-        self._bars.update(self._live, advance=1, note=printable(line))
+        if self._stream_task is None:
+            self._stream_task = self._bars.add_task("streaming", total=None, note="")
+        self._bars.update(self._stream_task, advance=1, note=printable(line))
 
     def track[T](self, items: Sequence[T], what: str) -> Iterator[T]:
         """Yield the items, with a bar that vanishes at the end."""
@@ -128,21 +130,21 @@ class Progress(Display):
             self._tracked = task, f"{what}: {done} of {len(items)}"
             yield item
             self._bars.advance(task)
-            self._in_a_line(f"{what}: {done} of {len(items)} done")
+            self._print_periodically(f"{what}: {done} of {len(items)} done")
         self._tracked = None
         self._bars.remove_task(task)
 
     def frames(self, done: int, total: int) -> None:
         """Show how many frames of the tracked item are done: a single video may take hours."""
         if self._tracked is not None:
-            task, where = self._tracked
+            task, label = self._tracked
             self._bars.update(task, note=f"frame {done} of {total}")
-            self._in_a_line(f"{where}, frame {done} of {total}")
+            self._print_periodically(f"{label}, frame {done} of {total}")
 
 
 @contextmanager
 def announce_compiling(progress: Progress) -> Iterator[None]:
-    """Print a line now and then for as long as the block lasts."""
+    """Print periodically, until the block ends, that the first step is compiling kernels."""
     has_ended = threading.Event()
 
     def announce() -> None:
@@ -159,11 +161,12 @@ def announce_compiling(progress: Progress) -> Iterator[None]:
 
 
 def announce_first_call(compute: Callable[..., Any], progress: Progress) -> Callable[..., Any]:
-    """Return a function that does the same, within `announce_compiling` when it is first called."""
+    """Wrap a function so that its first call runs inside `announce_compiling`."""
     calls = itertools.count()
 
     def call(*arguments: Any) -> Any:
-        with nullcontext() if next(calls) else announce_compiling(progress):
+        is_first_call = next(calls) == 0
+        with announce_compiling(progress) if is_first_call else nullcontext():
             return compute(*arguments)
 
     return call

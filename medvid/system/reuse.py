@@ -1,28 +1,29 @@
-"""Look at the files of a data set once for several steps, such as plan and training: that may take minutes."""
+"""A scoped cache, so that planning and training index a data set only once. Scanning its files may take minutes."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, cast
 
-_KNOWN: ContextVar[list[tuple[object, Any]]] = ContextVar("indices")
+_CACHE: ContextVar[list[tuple[object, Any]]] = ContextVar("indices")
 
 
 @contextmanager
 def indexed_once() -> Iterator[None]:
-    """Keep all that `reused` makes until the block ends; afterwards, the files may have changed.
+    """Cache the results of `reused` until the block ends; afterwards, the files may have changed.
 
-    Beside the index of a data set, that is its root, its layout, and its listing with the videos without annotation.
+    The cached values are a data set's index, root folder, detected layout, and listing including unannotated videos.
     """
-    with _KNOWN.set(_KNOWN.get([])):
+    with _CACHE.set(_CACHE.get([])):
         yield
 
 
-def reused[T](key: object, make: Callable[[], T]) -> T:
-    """Return what was made for an equal key inside `indexed_once`; else make it."""
-    known = _KNOWN.get([])
-    for other, made in known:  # settings need not be hashable
-        if other == key:
-            return cast(T, made)
-    known.append((key, new := make()))
-    return new
+def reused[T](key: object, compute: Callable[[], T]) -> T:
+    """Return the value cached for an equal key inside `indexed_once`; otherwise compute it."""
+    entries = _CACHE.get([])
+    for cached_key, cached_value in entries:  # a list, since settings need not be hashable
+        if cached_key == key:
+            return cast(T, cached_value)
+    value = compute()
+    entries.append((key, value))
+    return value

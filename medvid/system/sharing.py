@@ -1,4 +1,8 @@
-"""Hold a million cases: one copy for all loading processes, and no time lost to the garbage collector."""
+"""Keep very long lists, such as a million cases, cheap in memory and time.
+
+`SharedList` stores one copy of a list in shared memory for all DataLoader workers. `collector_paused` keeps Python's
+garbage collector from traversing the objects again and again while they are created.
+"""
 
 import contextlib
 import functools
@@ -15,121 +19,125 @@ from typing import IO, Any, SupportsIndex, overload
 
 import numpy as np
 
-FEWEST = 1000
+MIN_SHARED_ITEMS = 1000
 """Shorter lists are copied to each process."""
 
-_BLOCK = 32
-"""Items that are packed together: they share their names and constants, and are unpacked in 0.2 ms."""
+_ITEMS_PER_BLOCK = 32
+"""Items that are pickled together. Their common field names and constants are stored once; unpickling takes 0.2 ms."""
 
-_MANY_OBJECTS = 500_000
+_FREEZE_THRESHOLD = 500_000
+"""Number of new objects above which `collector_paused` freezes the garbage collector."""
 
 
 class SharedList[T](list[T]):
-    """A list that loading processes read from shared memory, an item at a time. It must not change after they start.
+    """A list that DataLoader workers read from shared memory, item by item. It must not change after they start.
 
-    A spawned process gets a read-only sequence instead of a copy. A forked one would copy every page in which it counts
-    a reference, so call `pack` before forking.
+    A spawned worker receives a read-only view instead of a copy. A forked worker would copy every memory page in which
+    it updates a reference count (copy-on-write), so call `pack` before forking.
     """
 
     def __init__(self, items: Iterable[T] = ()) -> None:
         super().__init__(items)
-        self._owner = os.getpid()
-        self._packed: _Packed[T] | None = None
-        self._copied: _Packed[T] | None = None
+        self._owner_pid = os.getpid()
+        self._packed: _PackedList[T] | None = None
+        self._copied: _PackedList[T] | None = None
 
     def pack(self) -> None:
-        """Put the items into shared memory, unless they are there already or are few."""
-        if self._packed is None and len(self) >= FEWEST:
+        """Copy the items to shared memory, unless they are there already or the list is short."""
+        if self._packed is None and len(self) >= MIN_SHARED_ITEMS:
             with collector_paused():
-                self._packed = _Packed(_shared(_blocks(list(self))), len(self))
-            _spare_forks()
+                self._packed = _PackedList(_copy_to_shared_memory(_serialise_blocks(list(self))), len(self))
+            _freeze_gc_in_forks()
 
     @overload
-    def __getitem__(self, number: SupportsIndex) -> T: ...
+    def __getitem__(self, index: SupportsIndex) -> T: ...
     @overload
-    def __getitem__(self, number: slice) -> list[T]: ...
-    def __getitem__(self, number: Any) -> Any:
-        if self._packed is None or os.getpid() == self._owner:
-            return super().__getitem__(number)
-        return self._packed[number]
+    def __getitem__(self, index: slice) -> list[T]: ...
+    def __getitem__(self, index: Any) -> Any:
+        if self._packed is None or os.getpid() == self._owner_pid:
+            return super().__getitem__(index)
+        return self._packed[index]
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
-        if context.get_spawning_popen() is not None:  # only then can memory be handed over
+        if context.get_spawning_popen() is not None:  # shared memory can be passed on only while a process is spawned
             self.pack()
             if self._packed is not None:
-                return _Packed, (self._packed.memory, self._packed.length)
-            # Through the pipe, the list would hold up this process until the other one has imported its libraries.
+                return _PackedList, (self._packed.memory, self._packed.length)
+            # Sending a short list through the pipe would block until the child has imported its libraries.
             if self._copied is None:
-                self._copied = _Packed(_shared(_blocks(list(self))), len(self))
+                self._copied = _PackedList(_copy_to_shared_memory(_serialise_blocks(list(self))), len(self))
             return SharedList, (self._copied,)
         return SharedList, (list(self),)
 
 
-class _Packed[T](Sequence[T]):
-    """Items in shared memory: the blocks, then their offsets. They are pickled, but never stored."""
+class _PackedList[T](Sequence[T]):
+    """A read-only view of items in shared memory. Layout: pickled blocks of items, then the int64 block offsets."""
 
     def __init__(self, memory: heap.Arena, length: int) -> None:
-        self.memory, self.length = memory, length
+        self.memory = memory
+        self.length = length
         self._bytes = np.frombuffer(memory.buffer, np.uint8)
-        self._offsets = self._bytes[-8 * (math.ceil(length / _BLOCK) + 1) :].view(np.int64)
-        self._latest: tuple[int, list[T]] = -1, []
+        num_offsets = math.ceil(length / _ITEMS_PER_BLOCK) + 1
+        self._offsets = self._bytes[-8 * num_offsets :].view(np.int64)
+        self._cached_block: tuple[int, list[T]] = -1, []
 
     def __len__(self) -> int:
         return self.length
 
     @overload
-    def __getitem__(self, number: int) -> T: ...
+    def __getitem__(self, index: int) -> T: ...
     @overload
-    def __getitem__(self, number: slice) -> list[T]: ...
-    def __getitem__(self, number: int | slice) -> T | list[T]:
-        if isinstance(number, slice):
-            return [self[each] for each in range(self.length)[number]]
-        block, place = divmod(range(self.length)[number], _BLOCK)
-        latest = self._latest
-        if latest[0] != block:
-            latest = self._latest = (
-                block,
-                pickle.loads(self._bytes[self._offsets[block] : self._offsets[block + 1]].data),
-            )
-        return latest[1][place]
+    def __getitem__(self, index: slice) -> list[T]: ...
+    def __getitem__(self, index: int | slice) -> T | list[T]:
+        if isinstance(index, slice):
+            return [self[item_index] for item_index in range(self.length)[index]]
+        block_index, index_in_block = divmod(range(self.length)[index], _ITEMS_PER_BLOCK)
+        cached_index, items = self._cached_block
+        if cached_index != block_index:
+            pickled = self._bytes[self._offsets[block_index] : self._offsets[block_index + 1]]
+            items = pickle.loads(pickled.data)
+            self._cached_block = block_index, items
+        return items[index_in_block]
 
     def __reduce__(self) -> tuple[Any, ...]:
         if context.get_spawning_popen() is None:
             return SharedList, (list(self),)
-        return _Packed, (self.memory, self.length)
+        return _PackedList, (self.memory, self.length)
 
 
-def _blocks(items: Sequence[object]) -> Iterator[bytes]:
-    """Yield what `_Packed` holds."""
+def _serialise_blocks(items: Sequence[object]) -> Iterator[bytes]:
+    """Yield the bytes of a `_PackedList`: the pickled blocks, then their offsets."""
     offsets = [0]
-    for first in range(0, len(items), _BLOCK):
-        yield (block := pickle.dumps(items[first : first + _BLOCK], -1))
+    for first in range(0, len(items), _ITEMS_PER_BLOCK):
+        block = pickle.dumps(items[first : first + _ITEMS_PER_BLOCK], pickle.HIGHEST_PROTOCOL)
+        yield block
         offsets.append(offsets[-1] + len(block))
     yield np.array(offsets, np.int64).tobytes()
 
 
-def _shared(blocks: Iterable[bytes]) -> heap.Arena:
-    """Return bytes in memory that a spawned process can map. It is in no folder, so nothing remains of a killed run.
+def _copy_to_shared_memory(blocks: Iterable[bytes]) -> heap.Arena:
+    """Copy bytes to memory that a spawned process can map. The file is anonymous, so a killed run leaves nothing.
 
-    An arena is what lies behind ``multiprocessing.RawArray``, which cannot be made while a process is being spawned.
-    Its own file would lie in ``/dev/shm``, which is small in containers: if it fills up, the process dies of SIGBUS.
+    An arena is the storage behind ``multiprocessing.RawArray``, which cannot be created while a process is spawned.
+    Its default file would be in ``/dev/shm``, which is small in containers: if that fills up, SIGBUS kills the process.
     """
     if sys.platform == "win32":
-        memory = heap.Arena(sum(map(len, blocks := list(blocks))))
+        blocks = list(blocks)
+        memory = heap.Arena(sum(map(len, blocks)))
         for block in blocks:
             memory.buffer.write(block)
         return memory
-    with _nameless_file() as file:
+    with _open_anonymous_file() as file:
         file.writelines(blocks)
         file.flush()
         return _map_file(file, file.tell())
 
 
 def allocate_shared(size: int) -> heap.Arena:
-    """Return this many zero bytes in memory like that of `_shared`. A page takes room only once it is written."""
+    """Allocate ``size`` zero bytes of anonymous shared memory. A page uses memory only once it is written."""
     if sys.platform == "win32":
         return heap.Arena(size)
-    with _nameless_file() as file:
+    with _open_anonymous_file() as file:
         file.truncate(size)
         return _map_file(file, size)
 
@@ -141,7 +149,7 @@ def _map_file(file: IO[bytes], size: int) -> heap.Arena:
     return memory
 
 
-def _nameless_file() -> IO[bytes]:
+def _open_anonymous_file() -> IO[bytes]:
     if hasattr(os, "memfd_create"):
         with contextlib.suppress(OSError):  # some kernels lack it
             return open(os.memfd_create("medvid"), "w+b")
@@ -149,48 +157,49 @@ def _nameless_file() -> IO[bytes]:
 
 
 @functools.cache
-def _spare_forks() -> None:
+def _freeze_gc_in_forks() -> None:
     """Keep the garbage collector of forked processes from writing to, and so copying, all objects of their parent."""
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=gc.freeze)
 
 
-class _Collector:
-    """Whether objects are hidden from the collector of cycles, and whether it has yet to look at some that were."""
+class _GcState:
+    """Whether `collector_paused` has called ``gc.freeze``, and whether unfrozen objects still await a collection."""
 
-    frozen = False
-    due = False
+    is_frozen = False
+    is_collection_due = False
 
 
 @contextlib.contextmanager
 def collector_paused() -> Iterator[None]:
-    """Make many lasting objects without the collector of cycles, which would walk over all of them again and again.
+    """Disable the cyclic garbage collector while many long-lived objects are created; it would traverse them often.
 
-    If they are very many, it ignores all objects that exist by then, until `collector_restored` ends. They are still
-    freed when nothing refers to them.
+    If very many were created, all existing objects are frozen (``gc.freeze``) until `collector_restored` ends.
+    Reference counting still frees them.
     """
     if not gc.isenabled():
         yield
         return
-    if _Collector.due:
-        _Collector.due = False
+    if _GcState.is_collection_due:
+        _GcState.is_collection_due = False
         gc.collect()
     gc.disable()
     try:
         yield
     finally:
-        if gc.get_count()[0] > _MANY_OBJECTS:
-            _Collector.frozen = True
+        if gc.get_count()[0] > _FREEZE_THRESHOLD:
+            _GcState.is_frozen = True
             gc.freeze()
         gc.enable()
 
 
 @contextlib.contextmanager
 def collector_restored() -> Iterator[None]:
-    """Let the collector see all objects again after a run: the next one in this process must not keep its remains."""
+    """Unfreeze the garbage collector after a run, so that the next run in this process can collect its garbage."""
     try:
         yield
     finally:
-        if _Collector.frozen:
-            _Collector.frozen, _Collector.due = False, True
+        if _GcState.is_frozen:
+            _GcState.is_frozen = False
+            _GcState.is_collection_due = True
             gc.unfreeze()

@@ -1,7 +1,8 @@
-"""End on Ctrl-C and SIGTERM, also when a read never returns, as on a network drive that no longer answers.
+"""Graceful handling of Ctrl-C and SIGTERM, even if a read hangs, as it may on an unresponsive network drive.
 
 Python runs a signal's handler in the main thread, and only between its own instructions: not while a decoder or a
-collective operation blocks. A `Watchdog` thread learns of the signal by itself, and ends a process that does not react.
+collective operation blocks. A `Watchdog` thread therefore receives the signal through ``signal.set_wakeup_fd``, and
+ends the process if it does not react.
 """
 
 import multiprocessing
@@ -26,15 +27,17 @@ GRACE_S = 10.0
 STALLED_S = 40.0
 """Seconds without computing after which a training step counts as hung."""
 
-LONGEST_S = 300.0
+MAX_STOP_DELAY_S = 300.0
 """Seconds that a step which still computes, or the writing of a checkpoint, may take after a signal."""
 
-_ECHO_S = 2.0  # SIGTERM often comes twice at once: from a scheduler and from torchrun
-_HURRIED_S = 0.5
-_TICK_S = 0.2
-_BUSY = 0.05  # share of one core; a progress bar takes less
+_DUPLICATE_SIGNAL_S = 2.0  # SIGTERM often comes twice at once: from a scheduler and from torchrun
+_HURRIED_GRACE_S = 0.5
+_POLL_INTERVAL_S = 0.2
+_MIN_BUSY_CPU_FRACTION = (
+    0.05  # fraction of one core above which the process counts as computing; a progress bar uses less
+)
 _SIGNALS = tuple(getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGBREAK") if hasattr(signal, name))
-_STOPPING = "Stopping after this step; the run can be resumed from there. Ctrl-C again stops at once."
+_STOPPING_MESSAGE = "Stopping after this step; the run can be resumed from there. Ctrl-C again stops at once."
 
 
 def is_killed_soon() -> bool:
@@ -43,27 +46,28 @@ def is_killed_soon() -> bool:
 
 
 class Watchdog:
-    """A context that ends the process if, after Ctrl-C, it neither ends by itself nor computes.
+    """A context manager that ends the process if, after Ctrl-C, it neither exits by itself nor uses the CPU.
 
     It sees only signals that have a handler in Python; by default, SIGTERM has none and ends the process at once.
     Outside the main thread, it does nothing.
 
     Attributes:
-        signals: number and time of each that has arrived.
+        signals: the signal number and arrival time of every signal received.
     """
 
     _active: ClassVar[list[Watchdog]] = []
 
     def __init__(self) -> None:
         self.signals: list[tuple[int, float]] = []
-        self.patience_s, self._busy_at = GRACE_S, 0.0
-        self._previous: dict[int, Any] = {}
+        self.patience_s = GRACE_S
+        self._last_busy_time = 0.0
+        self._previous_handlers: dict[int, Any] = {}
 
     def __enter__(self) -> Self:
         if threading.current_thread() is threading.main_thread():
-            self._inbox, self._outbox = socket.socketpair()  # Windows takes no pipe
-            self._outbox.setblocking(False)
-            self._earlier = signal.set_wakeup_fd(self._outbox.fileno(), warn_on_full_buffer=False)
+            self._receiver, self._sender = socket.socketpair()  # Windows does not accept a pipe as wakeup fd
+            self._sender.setblocking(False)
+            self._previous_wakeup_fd = signal.set_wakeup_fd(self._sender.fileno(), warn_on_full_buffer=False)
             self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
             self._thread.start()
             self._active.append(self)
@@ -73,80 +77,92 @@ class Watchdog:
         if self not in self._active:
             return
         self._restore_handlers()
-        signal.set_wakeup_fd(self._earlier)
-        self._outbox.send(b"\0")
+        signal.set_wakeup_fd(self._previous_wakeup_fd)
+        self._sender.send(b"\0")  # stops the thread
         self._thread.join()
-        self._outbox.close()
-        self._inbox.close()
+        self._sender.close()
+        self._receiver.close()
         self._active.remove(self)
-        if self.signals and self._active:  # what follows may hang too, but trackers need time to send their last
+        # The outer watchdog takes over: the code that follows may hang too, but trackers need time to flush.
+        if self.signals and self._active:
             self._active[-1].take_over(self.signals[0][0], STALLED_S)
 
-    def take_over(self, number: int, patience_s: float) -> None:
+    def take_over(self, signal_number: int, patience_s: float) -> None:
         """Act as if a signal had just arrived, and end the process after ``patience_s`` seconds without computing."""
         self.patience_s = patience_s
-        self._outbox.send(bytes([number]))
+        self._sender.send(bytes([signal_number]))
 
     @classmethod
     def has_signal(cls) -> bool:
-        """Whether this process has been told to stop."""
-        return any(each.signals for each in cls._active)
+        """Return whether this process has received a stop signal."""
+        return any(watchdog.signals for watchdog in cls._active)
 
     @classmethod
-    def leave_to_parent(cls) -> None:
+    def detach_after_fork(cls) -> None:
         """In a forked process: stop passing its signals to the parent's watchdog, which would end the parent."""
         while cls._active:
             cls._active.pop()._restore_handlers()
             signal.set_wakeup_fd(-1)
 
     def _restore_handlers(self) -> None:
-        while self._previous:
-            number, handler = self._previous.popitem()
-            signal.signal(number, handler or signal.SIG_DFL)  # None: it was not set from Python
+        while self._previous_handlers:
+            signal_number, handler = self._previous_handlers.popitem()
+            signal.signal(signal_number, handler or signal.SIG_DFL)  # None: it was not set from Python
 
     def _watch(self) -> None:
-        sampled, used = 0.0, 0.0
+        """Receive signals, sample the CPU usage once a second, and end the process if it is overdue."""
+        sample_time = 0.0
+        sample_cpu_time = 0.0
         while True:
-            self._inbox.settimeout(_TICK_S if self.signals else None)
+            self._receiver.settimeout(_POLL_INTERVAL_S if self.signals else None)
             try:
-                numbers = self._inbox.recv(64)
+                received = self._receiver.recv(64)
             except TimeoutError:
-                numbers = b""
+                received = b""
             now = time.monotonic()
             if not self.signals:
-                self._busy_at, sampled, used = now, now, time.process_time()
-            self.signals += [(number, now) for number in numbers if number in _SIGNALS]
-            if 0 in numbers:
+                self._last_busy_time = now
+                sample_time = now
+                sample_cpu_time = time.process_time()
+            self.signals += [(number, now) for number in received if number in _SIGNALS]
+            if 0 in received:
                 return
-            if now - sampled >= 1:
-                if time.process_time() - used > _BUSY * (now - sampled):
-                    self._busy_at = now
-                sampled, used = now, time.process_time()
+            if now - sample_time >= 1:
+                if time.process_time() - sample_cpu_time > _MIN_BUSY_CPU_FRACTION * (now - sample_time):
+                    self._last_busy_time = now
+                sample_time = now
+                sample_cpu_time = time.process_time()
             if self.signals:
-                self._check(now)
+                self._exit_if_overdue(now)
 
-    def _check(self, now: float) -> None:
+    def _exit_if_overdue(self, now: float) -> None:
         """End the process if its time is up."""
-        if self._insisted(now) or now - self._busy_at > self.patience_s or now - self.signals[0][1] > LONGEST_S:
-            _end(130, sys.stdout.flush, _ECHO_S)
+        is_idle = now - self._last_busy_time > self.patience_s
+        if self._is_second_ctrl_c_ignored(now) or is_idle or now - self.signals[0][1] > MAX_STOP_DELAY_S:
+            _force_exit(130, sys.stdout.flush, _DUPLICATE_SIGNAL_S)
 
-    def _insisted(self, now: float) -> bool:
+    def _is_second_ctrl_c_ignored(self, now: float) -> bool:
         """Whether Ctrl-C was pressed a second time, and the process has had a moment to react."""
-        pressed = [at for number, at in self.signals if number == signal.SIGINT]
-        return len(pressed) > 1 and now - pressed[1] > _ECHO_S
+        ctrl_c_times = [arrival for number, arrival in self.signals if number == signal.SIGINT]
+        return len(ctrl_c_times) > 1 and now - ctrl_c_times[1] > _DUPLICATE_SIGNAL_S
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=Watchdog.leave_to_parent)
+    os.register_at_fork(after_in_child=Watchdog.detach_after_fork)
 
 
 class StopRequest(Watchdog, StopControl):
-    """Notes Ctrl-C and SIGTERM (a cluster's scheduler), so that training can stop between two steps.
+    """Records Ctrl-C and SIGTERM (sent by cluster schedulers), so that training can stop between two steps.
+
+    Args:
+        alone: whether this is the run's only process.
+        shards: whether the training state is sharded across the processes.
 
     Attributes:
-        sharded: whether a checkpoint takes all processes, so that one that waits cannot be rescued.
-        rescue: called in another thread before a hung process is ended, with whether it hangs in `waiting`.
-        interrupted: whether `waiting` has ended with an exception, other than for damaged data.
+        sharded: whether writing a checkpoint needs all processes, so that a hung one cannot write one by itself.
+        rescue: saves what it can. Called in another thread before a hung process is ended; its argument is whether
+            the process hangs inside `waiting`.
+        interrupted: whether `waiting` has ended with an exception other than a `DataError`.
     """
 
     def __init__(self, alone: bool = True, shards: bool = False) -> None:
@@ -155,18 +171,20 @@ class StopRequest(Watchdog, StopControl):
         self.sharded = shards and not alone
         self.rescue: Callable[[bool], None] = lambda waiting: None
         self.interrupted = False
-        self._at_once = self._writing = False
+        self._is_interruptible = self._is_writing = False
         self._waiting_since: float | None = None
-        self._gate = threading.Lock()
+        self._rescue_lock = threading.Lock()
         self._undo = ExitStack()
         self._is_hurried = is_killed_soon()
 
     def __enter__(self) -> Self:
         super().__enter__()
-        for number in _SIGNALS if self in self._active else ():
-            self._previous[number] = signal.signal(number, self._note)
+        if self not in self._active:
+            return self
+        for signal_number in _SIGNALS:
+            self._previous_handlers[signal_number] = signal.signal(signal_number, self._handle_signal)
             if not self.alone and sys.platform != "win32":
-                signal.siginterrupt(number, False)  # an interrupted read would count as a damaged file
+                signal.siginterrupt(signal_number, False)  # an interrupted read would count as a damaged file
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -176,24 +194,25 @@ class StopRequest(Watchdog, StopControl):
 
     @contextmanager
     def at_once(self, wanted: bool) -> Iterator[None]:
-        """Let a stop request interrupt the enclosed code."""
-        before = self._at_once
+        """If ``wanted``, let a stop request interrupt the enclosed code immediately, with KeyboardInterrupt."""
+        was_interruptible = self._is_interruptible
         try:
-            self._at_once = wanted or before
+            self._is_interruptible = wanted or was_interruptible
             if wanted and self.asked:
                 raise KeyboardInterrupt
             yield
         finally:
-            self._at_once = before
+            self._is_interruptible = was_interruptible
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Enclose code that may hang, and that changes nothing of a checkpoint: one can be written at any moment."""
+        """Enclose code that may hang but changes no training state, so that a checkpoint can be written meanwhile."""
         if self._waiting_since is not None:  # within `computing`
             yield
             return
         if not self.sharded:
-            self._waiting_since, self.interrupted = time.monotonic(), True
+            self._waiting_since = time.monotonic()
+            self.interrupted = True
         try:
             with self.at_once(self.alone):
                 yield
@@ -201,7 +220,7 @@ class StopRequest(Watchdog, StopControl):
             self.interrupted = False
             raise
         finally:
-            with self._gate:  # held for good once a rescue has begun
+            with self._rescue_lock:  # never released once a rescue has begun
                 self._waiting_since = None
         if self.alone and self.asked:  # a library has swallowed the interruption: what it returned may be incomplete
             raise KeyboardInterrupt
@@ -209,7 +228,7 @@ class StopRequest(Watchdog, StopControl):
 
     @contextmanager
     def computing(self, undo: Callable[[], None]) -> Iterator[None]:
-        """Enclose the passes of a step. If there is no time to finish them after a signal, the step is given up."""
+        """Enclose a step's forward and backward passes. If a signal leaves no time to finish, ``undo`` is called."""
         with self._undo:
             self._undo.callback(undo)
             with self.waiting() if self._is_hurried else nullcontext():
@@ -219,55 +238,67 @@ class StopRequest(Watchdog, StopControl):
     @contextmanager
     def writing(self) -> Iterator[None]:
         """Enclose the writing of a checkpoint, which may be slow without computing."""
-        self._writing = True
+        self._is_writing = True
         try:
             yield
         finally:
-            self._busy_at, self._writing = time.monotonic(), False
+            self._last_busy_time = time.monotonic()
+            self._is_writing = False
 
-    def _note(self, number: int, frame: FrameType | None) -> None:
+    def _handle_signal(self, signal_number: int, frame: FrameType | None) -> None:
         if self.asked:
-            if number == signal.SIGINT and not self._is_hurried:  # Accelerate's SIGTERM may overtake the first Ctrl-C
+            # Accelerate's SIGTERM may arrive before the first Ctrl-C.
+            if signal_number == signal.SIGINT and not self._is_hurried:
                 raise KeyboardInterrupt
             return
         self.asked = True
-        is_speaker = is_first_on_host() and not Speaker.is_another
-        if is_speaker and (self._is_hurried or not self._at_once):
+        should_print = is_first_on_host() and not Speaker.is_reported_elsewhere
+        if should_print and (self._is_hurried or not self._is_interruptible):
             advice = f" {Speaker.advice}" if self._is_hurried or not self.alone else ""  # a launcher may not wait
             with suppress(OSError):
-                os.write(2, os.fsencode(f"{_STOPPING}{advice}\n"))  # print is not safe here
-        if self._at_once:
+                os.write(2, os.fsencode(f"{_STOPPING_MESSAGE}{advice}\n"))  # print is not safe here
+        if self._is_interruptible:
             raise KeyboardInterrupt
 
-    def _check(self, now: float) -> None:
-        first, last = self.signals[0][1], self.signals[-1][1]
+    def _exit_if_overdue(self, now: float) -> None:
+        first_signal_time = self.signals[0][1]
+        is_repeated = self.signals[-1][1] - first_signal_time > _DUPLICATE_SIGNAL_S
         if self._active[0] is self and all(number == signal.SIGINT for number, _ in self.signals):
             return  # not a command: Ctrl-C must not end somebody's program or notebook
-        with self._gate:
+        with self._rescue_lock:
             if self._waiting_since is not None:
-                patience_s = min(_ECHO_S, GRACE_S) if last - first > _ECHO_S else GRACE_S
-                overdue = now - max(first, self._waiting_since) > (_HURRIED_S if self._is_hurried else patience_s)
+                if self._is_hurried:
+                    patience_s = _HURRIED_GRACE_S
+                else:
+                    patience_s = min(_DUPLICATE_SIGNAL_S, GRACE_S) if is_repeated else GRACE_S
+                is_overdue = now - max(first_signal_time, self._waiting_since) > patience_s
             else:
-                patience_s = GRACE_S if last - first > _ECHO_S else STALLED_S
-                overdue = now - first > LONGEST_S or (not self._writing and now - self._busy_at > patience_s)
-            if overdue or self._insisted(now):
+                patience_s = GRACE_S if is_repeated else STALLED_S
+                is_stalled = not self._is_writing and now - self._last_busy_time > patience_s
+                is_overdue = now - first_signal_time > MAX_STOP_DELAY_S or is_stalled
+            if is_overdue or self._is_second_ctrl_c_ignored(now):
                 self._undo.close()
-                _end(2, lambda: self.rescue(self._waiting_since is not None), LONGEST_S, self._pressed_again)
+                _force_exit(
+                    2, lambda: self.rescue(self._waiting_since is not None), MAX_STOP_DELAY_S, self._poll_for_ctrl_c
+                )
 
-    def _pressed_again(self) -> bool:
+    def _poll_for_ctrl_c(self) -> bool:
         """Whether another Ctrl-C arrives within a moment."""
         with suppress(TimeoutError):
-            return signal.SIGINT in self._inbox.recv(64)
+            return signal.SIGINT in self._receiver.recv(64)
         return False
 
 
-def _end(code: int, last: Callable[[], object], patience_s: float, given_up: Callable[[], bool] = bool) -> None:
-    """End this process and its workers without waiting for any thread, after ``last``, which may hang too."""
+def _force_exit(
+    code: int, cleanup: Callable[[], object], patience_s: float, should_abort: Callable[[], bool] = bool
+) -> None:
+    """Run ``cleanup`` for at most ``patience_s`` seconds, then kill the workers and exit without joining threads."""
     try:
-        thread, deadline = threading.Thread(target=last, daemon=True), time.monotonic() + patience_s
+        thread = threading.Thread(target=cleanup, daemon=True)
+        deadline = time.monotonic() + patience_s
         thread.start()
-        while thread.is_alive() and time.monotonic() < deadline and not given_up():
-            thread.join(_TICK_S)
+        while thread.is_alive() and time.monotonic() < deadline and not should_abort():
+            thread.join(_POLL_INTERVAL_S)
         for child in multiprocessing.active_children():
             child.kill()
         if os.isatty(2):

@@ -1,4 +1,4 @@
-"""Let one of a job's processes say why it has ended. Imports no torch."""
+"""Error reporting in distributed runs: only one process prints why the job has ended. Imports no torch."""
 
 import os
 import subprocess
@@ -11,9 +11,9 @@ from typing import ClassVar
 from medvid_core.errors import MedvidError, StoppedError
 
 HEAD_START_S = 3.0
-"""Seconds that a silent process waits: once it has ended, a launcher kills the one that speaks."""
+"""Seconds that a silent process delays its exit, because the launcher then kills the process that is reporting."""
 
-_AFTERWORD = """import contextlib, psutil, sys, time
+_PRINT_AFTER_EXIT_SCRIPT = """import contextlib, psutil, sys, time
 deadline = time.monotonic() + 45
 with contextlib.suppress(psutil.Error):
     while psutil.Process(int(sys.argv[1])).status() != psutil.STATUS_ZOMBIE and time.monotonic() < deadline:
@@ -22,10 +22,12 @@ print(sys.argv[2], file=sys.stderr)"""
 
 
 class Speaker:
-    """What this process knows about the end of the present command. `said_once` resets it."""
+    """Process-wide state on how the end of the current command is reported. `said_once` resets it."""
 
-    is_another: ClassVar[bool | None] = None  # whether another process explains it; None until they have agreed
-    advice: ClassVar[str] = ""  # how to resume the run
+    is_reported_elsewhere: ClassVar[bool | None] = None
+    """Whether another process prints the error; None until the processes have agreed on that."""
+    advice: ClassVar[str] = ""
+    """A sentence on how to resume the run."""
 
 
 def is_one_of_several() -> bool:
@@ -34,21 +36,21 @@ def is_one_of_several() -> bool:
 
 
 class ResumableError(MedvidError):
-    """The machine has failed, and the run can be resumed once that is mended."""
+    """A failure of the machine. The run can be resumed once it is fixed."""
 
 
 def is_first_on_host() -> bool:
-    """Whether this process says what all on its host would say."""
+    """Return whether this process has local rank 0, and thus prints the messages common to all on its host."""
     return not is_one_of_several() or os.environ.get("LOCAL_RANK", "0") == "0"
 
 
 @contextmanager
 def said_once(is_command: bool) -> Iterator[None]:
-    """Keep this process from showing an error that another one explains. A caller in Python can still catch it."""
+    """Suppress the printing of an error that another process reports. A caller in Python can still catch it."""
     try:
         yield
     except BaseException as error:
-        if _is_explained_by_another(error):
+        if _is_reported_elsewhere(error):
             time.sleep(HEAD_START_S)
             if is_command:
                 sys.exit(2)
@@ -58,26 +60,30 @@ def said_once(is_command: bool) -> Iterator[None]:
             speak_after_torchrun("" if needs_new_run else Speaker.advice)
         raise
     finally:
-        Speaker.is_another = None
+        Speaker.is_reported_elsewhere = None
         Speaker.advice = ""
 
 
-def _is_explained_by_another(error: BaseException) -> bool:
-    if Speaker.is_another is not None:
-        return Speaker.is_another
-    is_refusal = isinstance(error, MedvidError) or (isinstance(error, SystemExit) and error.code == 2)
-    return is_refusal and not is_first_on_host()  # before they have joined, all processes of a host are refused alike
+def _is_reported_elsewhere(error: BaseException) -> bool:
+    if Speaker.is_reported_elsewhere is not None:
+        return Speaker.is_reported_elsewhere
+    is_user_error = isinstance(error, MedvidError) or (isinstance(error, SystemExit) and error.code == 2)
+    return is_user_error and not is_first_on_host()  # before they connect, all processes of a host fail the same way
 
 
 def _hide_if_uncaught(error: BaseException) -> None:
-    """Mark an error for the interpreter to skip. Remembering it instead would keep a failed run's tensors alive."""
+    """Keep ``sys.excepthook`` from printing an error. It is flagged, as a reference would keep its tensors alive."""
     vars(error)["is_explained"] = True
-    show = sys.excepthook
-    sys.excepthook = lambda kind, raised, trace: None if "is_explained" in vars(raised) else show(kind, raised, trace)
+    previous_hook = sys.excepthook
+    sys.excepthook = lambda kind, raised, trace: (
+        None if "is_explained" in vars(raised) else previous_hook(kind, raised, trace)
+    )
 
 
 def speak_after_torchrun(advice: str) -> None:
-    """Leave a process behind that has the last word: torchrun ends with a long traceback, even after Ctrl-C."""
+    """Start a process that prints a hint once torchrun has exited, below the long traceback that torchrun ends with."""
     if "TORCHELASTIC_RUN_ID" in os.environ:
         text = f"medvid-run: the reason for this end is further up. {advice}".strip()
-        subprocess.Popen([sys.executable, "-c", _AFTERWORD, str(os.getppid()), text], start_new_session=True)
+        subprocess.Popen(
+            [sys.executable, "-c", _PRINT_AFTER_EXIT_SCRIPT, str(os.getppid()), text], start_new_session=True
+        )

@@ -1,4 +1,4 @@
-"""What the machine, its container or its cluster's job grants a process, and so how many workers and threads run."""
+"""CPU and memory limits of this process (host, cgroup or Slurm job), and the worker and thread counts that follow."""
 
 import math
 import os
@@ -13,17 +13,17 @@ import psutil
 
 from medvid_core.data import PREFETCH
 
-MOST = 16
-"""Loading processes for one GPU. More would take longer to start than they are likely to save."""
+MAX_WORKERS = 16
+"""DataLoader workers for one GPU. More would take longer to start than they are likely to save."""
 WORKER_BYTES = 2**30
-"""Memory of a loading process: PyTorch, decoders and a clip at the source's size."""
-_WORTH_STARTING = 25
-"""Batches for each process beyond the fourth: each is spawned, and imports PyTorch for seconds."""
+"""Memory of a DataLoader worker: PyTorch, decoders and a clip at the source's size."""
+_MIN_BATCHES_PER_WORKER = 25
+"""Batches per worker that justify more than four workers: each is spawned, and takes seconds to import PyTorch."""
 
 
 @dataclass(frozen=True)
 class Share:
-    """What one training process may use of its host.
+    """The resources available to one training process: the host's limits divided by the number of local processes.
 
     Attributes:
         cores: logical cores.
@@ -42,37 +42,42 @@ class Share:
 
     @staticmethod
     def here(root: Path = Path("/")) -> Share:
-        """Return the share of this process; ``root`` holds ``proc``, ``sys`` and ``dev``."""
-        cores = [float(os.process_cpu_count() or 1)]
-        host, shared = psutil.virtual_memory(), math.inf
+        """Measure the resources of this process. ``root`` is the folder that holds ``proc``, ``sys`` and ``dev``."""
+        cores = [float(os.process_cpu_count() or 1)]  # all limits on the number of cores; the lowest applies
+        host = psutil.virtual_memory()
+        shared = math.inf
         total = min(host.total, _read_slurm_memory() or math.inf)
         free = min(host.available, total)
-        if (allotted := os.environ.get("SLURM_CPUS_PER_TASK") or os.environ.get("SLURM_CPUS_ON_NODE", "")).isdigit():
-            cores.append(int(allotted))
-        for group in _control_groups(root):
-            for quota in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
-                if len(numbers := _numbers(group, *quota)) == 2:
-                    cores.append(numbers[0] / numbers[1])
-            for limit in _numbers(group, "memory.max", "memory.limit_in_bytes"):
-                total, free = min(total, limit), min(free, limit - _held(group))
+        slurm_cores = os.environ.get("SLURM_CPUS_PER_TASK") or os.environ.get("SLURM_CPUS_ON_NODE", "")
+        if slurm_cores.isdigit():
+            cores.append(int(slurm_cores))
+        for group in _list_cgroups(root):
+            for quota_files in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):  # cgroup v2, v1
+                numbers = _read_numbers(group, *quota_files)
+                if len(numbers) == 2:
+                    quota, period = numbers
+                    cores.append(quota / period)
+            for limit in _read_numbers(group, "memory.max", "memory.limit_in_bytes"):
+                total = min(total, limit)
+                free = min(free, limit - _read_cgroup_usage(group))
         with suppress(OSError):
             shared = shutil.disk_usage(root / "dev" / "shm").free if os.name == "posix" else math.inf
         ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") or 1)
         return Share(min(cores) / ranks, free / ranks, shared / ranks, (total - free) / ranks)
 
     def workers(self, batch_bytes: int = 0, batches: float = math.inf) -> int:
-        """Return how many processes should feed a GPU with so many batches of a size.
+        """Return the number of DataLoader workers for loading ``batches`` batches of ``batch_bytes`` each.
 
         One core is left to the training, and half of the free memory to it and to the system's cache of files.
         """
-        ahead = (PREFETCH + 1) * batch_bytes
-        fitting = self.memory / 2 / (WORKER_BYTES + 2 * ahead)  # shared, and pinned
-        if fitting < 0.5:
+        prefetched_bytes = (PREFETCH + 1) * batch_bytes
+        memory_limit = self.memory / 2 / (WORKER_BYTES + 2 * prefetched_bytes)  # one shared and one pinned copy
+        if memory_limit < 0.5:
             return 0
         # what shared memory cannot hold goes through pipes, which the training process reads at a fixed pace
-        handed_over = max(2, self.shared_memory / ahead) if ahead else math.inf
-        worthwhile = min(batches, max(4, batches / _WORTH_STARTING))
-        return max(1, int(min(self.cores - 1, fitting, handed_over, worthwhile, MOST)))
+        shared_memory_limit = max(2, self.shared_memory / prefetched_bytes) if prefetched_bytes else math.inf
+        workload_limit = min(batches, max(4, batches / _MIN_BATCHES_PER_WORKER))
+        return max(1, int(min(self.cores - 1, memory_limit, shared_memory_limit, workload_limit, MAX_WORKERS)))
 
 
 def _read_slurm_memory() -> int:
@@ -82,59 +87,60 @@ def _read_slurm_memory() -> int:
     return (per_node or per_core * cores) * 2**20
 
 
-def _control_groups(root: Path) -> Iterator[Path]:
+def _list_cgroups(root: Path) -> Iterator[Path]:
     """Yield the folders of this process's cgroups, of version 1 or 2, and all above them: any may set a limit."""
     with suppress(OSError):
         for line in (root / "proc" / "self" / "cgroup").read_text("utf-8", "replace").splitlines():
             _, controllers, name = line.split(":", 2)
             if not controllers or {"cpu", "memory"} & {*controllers.split(",")}:
-                own = Path(name.lstrip("/"))
-                yield from (root / "sys" / "fs" / "cgroup" / controllers / each for each in (own, *own.parents))
+                cgroup = Path(name.lstrip("/"))
+                yield from (root / "sys" / "fs" / "cgroup" / controllers / level for level in (cgroup, *cgroup.parents))
 
 
-def _words(path: Path) -> list[str]:
+def _read_tokens(path: Path) -> list[str]:
     with suppress(OSError):
         return path.read_text("ascii", "replace").split()
     return []
 
 
-def _numbers(group: Path, *files: str) -> list[int]:
-    """Return the numbers in some files; ``max`` and -1, which mean no limit, are left out."""
-    return [int(word) for file in files for word in _words(group / file) if word.isdigit()]
+def _read_numbers(group: Path, *files: str) -> list[int]:
+    """Return the numbers in some files of a cgroup, skipping ``max`` and -1, which mean no limit."""
+    return [int(token) for file in files for token in _read_tokens(group / file) if token.isdigit()]
 
 
-def _held(group: Path) -> int:
-    """Return the bytes that a cgroup's processes hold, without cached files, which give way."""
-    words = _words(group / "memory.stat")
-    table = dict(zip(words[::2], words[1::2], strict=False))
+def _read_cgroup_usage(group: Path) -> int:
+    """Return the bytes that a cgroup's processes use, without the page cache, which the kernel can reclaim."""
+    tokens = _read_tokens(group / "memory.stat")
+    table = dict(zip(tokens[::2], tokens[1::2], strict=False))
     return int(table.get("anon") or table.get("total_rss") or 0)
 
 
 def limit_threads(from_python: bool = True) -> None:
-    """Lower the thread counts that the user has not chosen, for this process and those that it starts.
+    """Limit the thread pools of PyTorch, OpenCV and Numba to the granted cores, unless the user has set them.
 
-    It imports none of the libraries.
+    The limits also apply to child processes. This function imports none of these libraries.
 
     Args:
         from_python: whether a user's program runs in this process, which may have called ``torch.set_num_threads``.
     """
-    logical = os.cpu_count() or 1
-    visible = os.process_cpu_count() or 1
-    physical = max(1, visible * (psutil.cpu_count(logical=False) or logical) // logical)
-    granted = max(1, int(Share.here().cores))
-    chosen = os.environ.get("OMP_NUM_THREADS", "")  # OpenCV ignores it, and its idle threads spin
-    of_opencv = min(granted, max(1, int(chosen))) if chosen.isdecimal() else granted
-    if not (chosen or os.environ.get("MKL_NUM_THREADS")):
-        if (torch := sys.modules.get("torch")) and torch.get_num_threads() > granted:
-            # PyTorch does not say whether its count was chosen, but its default lies in this range
-            may_be_default = physical <= torch.get_num_threads() <= logical
+    logical_cores = os.cpu_count() or 1
+    visible_cores = os.process_cpu_count() or 1
+    physical_cores = max(1, visible_cores * (psutil.cpu_count(logical=False) or logical_cores) // logical_cores)
+    granted_cores = max(1, int(Share.here().cores))
+    user_threads = os.environ.get("OMP_NUM_THREADS", "")  # OpenCV ignores it, and its idle threads spin
+    opencv_threads = min(granted_cores, max(1, int(user_threads))) if user_threads.isdecimal() else granted_cores
+    if not (user_threads or os.environ.get("MKL_NUM_THREADS")):
+        if (torch := sys.modules.get("torch")) and torch.get_num_threads() > granted_cores:
+            # PyTorch does not record whether the user has set its count, but its default lies in this range
+            may_be_default = physical_cores <= torch.get_num_threads() <= logical_cores
             if may_be_default or not from_python:
-                torch.set_num_threads(granted)
-        if granted < physical:
-            os.environ["OMP_NUM_THREADS"] = str(granted)
-    if of_opencv < visible and "OPENCV_FOR_THREADS_NUM" not in os.environ:
-        os.environ["OPENCV_FOR_THREADS_NUM"] = str(of_opencv)
+                torch.set_num_threads(granted_cores)
+        if granted_cores < physical_cores:
+            os.environ["OMP_NUM_THREADS"] = str(granted_cores)
+    if opencv_threads < visible_cores and "OPENCV_FOR_THREADS_NUM" not in os.environ:
+        os.environ["OPENCV_FOR_THREADS_NUM"] = str(opencv_threads)
         if (cv2 := sys.modules.get("cv2")) and cv2.getNumThreads() == cv2.getNumberOfCPUs():
-            cv2.setNumThreads(of_opencv)
-    if granted < visible and "numba" not in sys.modules:  # it refuses a later change; our kernels follow PyTorch
-        os.environ.setdefault("NUMBA_NUM_THREADS", str(granted))
+            cv2.setNumThreads(opencv_threads)
+    # Numba rejects a change after its import; medvid's own kernels follow PyTorch's count.
+    if granted_cores < visible_cores and "numba" not in sys.modules:
+        os.environ.setdefault("NUMBA_NUM_THREADS", str(granted_cores))

@@ -1,8 +1,8 @@
-"""The random changes of training clips.
+"""Data augmentation for training clips. One augmentation, with the parameters sampled for a clip, is a `Change`.
 
-- ``drawing.py``: which changes a clip gets, and in what order
-- ``movements.py``, ``anatomy.py``, ``scanners.py``, ``colours.py``: the parameters and the formula of each change
-- ``on_host.py``, ``on_device.py``: the image operations of these formulas, in OpenCV and in PyTorch
-- ``clips.py``: applies the changes to one clip on the CPU
-- ``packing.py``: lays out a batch with its changes, which `medvid.training.feeding.augmenter` applies on a GPU
+- ``sampling.py``: samples which augmentations a clip gets, and defines their order
+- ``movements.py``, ``anatomy.py``, ``scanners.py``, ``colours.py``: the parameters and the formula of each augmentation
+- ``on_host.py``, ``on_device.py``: the image operations that these formulas use, in OpenCV and in PyTorch
+- ``clips.py``: augments one clip on the CPU
+- ``packing.py``: packs a batch with its parameters, for `medvid.training.feeding.augmenter` to augment on a GPU
 """

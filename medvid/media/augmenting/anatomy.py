@@ -1,4 +1,7 @@
-"""Changes that imitate other operators and diseases."""
+"""Anatomical augmentations that imitate other operators and diseases: deformations, probe movements and effusions.
+
+Each class holds the parameters of one augmentation, and follows the protocol `changes.Change`.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -7,21 +10,21 @@ import cv2
 import numpy as np
 
 from medvid.media.augmenting import on_host
-from medvid.media.augmenting.changes import CLIP_AXES, Operations, Pixels, Random, Values, draw_grid
+from medvid.media.augmenting.changes import CLIP_AXES, Operations, Pixels, Random, Values, sample_grid
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED
 
 _NO_LABEL = -1
-"""The label of a deformation whose masks show no structure. It only bends the picture."""
+"""The label of a deformation whose masks show no structure. Only its elastic deformation is applied."""
 
 
 class Deformation(NamedTuple):
-    """Shrinks or enlarges one structure of the masks among its surroundings, and bends the whole picture a little.
+    """Shrinks or enlarges one structure of the masks among its surroundings, and adds a slight elastic deformation.
 
     A cavity that shrinks gets a thicker wall, as in hypertrophy, and one that grows gets a thinner wall.
 
     Attributes:
-        grids: the bend of rows and of columns, [2,4,4].
+        grids: coarse random displacement fields for rows and for columns, [2,4,4].
         label: the class of the structure.
         strengths: how much it shrinks in height and in width, [2,1,1].
     """
@@ -31,10 +34,10 @@ class Deformation(NamedTuple):
     strengths: Values
 
     @staticmethod
-    def draw(labels: Sequence[int], random: Random) -> Deformation:
-        """Draw the change for one of these classes."""
-        grids = draw_grid(4, random, 2)
-        label = _draw_label(labels, random)
+    def sample(labels: Sequence[int], random: Random) -> Deformation:
+        """Sample the parameters for a structure chosen at random from ``labels``."""
+        grids = sample_grid(4, random, 2)
+        label = _sample_label(labels, random)
         if label == _NO_LABEL:
             return Deformation(grids, label, np.zeros((2, 1, 1)))
         return Deformation(grids, label, random.uniform(-0.3, 0.9) * random.uniform(0.5, 1.2, (2, 1, 1)))
@@ -42,10 +45,12 @@ class Deformation(NamedTuple):
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips."""
         rows, columns = _locate_structure(pixels, self.label, ops)
-        row_nearness, column_nearness = (
+        row_weights, column_weights = (
             ops.xp.exp(-0.5 * (axis.offsets / (1 + 1.6 * axis.deviation)) ** 2) for axis in (rows, columns)
         )
-        return _bend(pixels, self.grids, (rows, columns), self.strengths * (row_nearness * column_nearness), ops)
+        return _apply_deformation(
+            pixels, self.grids, (rows, columns), self.strengths * (row_weights * column_weights), ops
+        )
 
 
 class Contraction(NamedTuple):
@@ -57,10 +62,10 @@ class Contraction(NamedTuple):
     strengths: Values
 
     @staticmethod
-    def draw(labels: Sequence[int], largest_loss: float, random: Random) -> Contraction:
-        """Draw the change for one of these classes."""
-        grids = draw_grid(4, random, 2)
-        label = _draw_label(labels, random)
+    def sample(labels: Sequence[int], largest_loss: float, random: Random) -> Contraction:
+        """Sample the parameters for a structure chosen at random from ``labels``."""
+        grids = sample_grid(4, random, 2)
+        label = _sample_label(labels, random)
         if label == _NO_LABEL:
             return Contraction(grids, label, 1.0, np.zeros((2, 1, 1)))
         return Contraction(grids, label, random.uniform(1 - largest_loss, 1.2), random.uniform(0.7, 1.0, (2, 1, 1)))
@@ -72,11 +77,18 @@ class Contraction(NamedTuple):
         radii = ops.xp.maximum(ops.xp.sqrt(row_radii**2 + column_radii**2), self.width)
         lost_area = (1 - self.width**2) * ops.xp.exp(-0.5 * (radii - self.width) ** 2)  # further out, it fades
         stretch = ops.xp.sqrt(1 + lost_area / radii**2)
-        return _bend(pixels, self.grids, (rows, columns), self.strengths * (stretch - 1), ops)
+        return _apply_deformation(pixels, self.grids, (rows, columns), self.strengths * (stretch - 1), ops)
 
 
-class _Axis(NamedTuple):
-    """The rows or the columns: their indices, their offsets from a structure's centre, and its standard deviation."""
+class _AxisStatistics(NamedTuple):
+    """A structure's position along the rows or the columns of each clip.
+
+    Attributes:
+        indices: the pixel coordinates along this axis.
+        offsets: these coordinates minus that of the structure's centroid.
+        deviation: the standard deviation of the structure's pixels along this axis.
+        is_present: whether the clip shows the structure at all.
+    """
 
     indices: Values
     offsets: Values
@@ -91,43 +103,49 @@ def list_labels(masks: Array) -> list[int]:
     return labels
 
 
-def _draw_label(labels: Sequence[int], random: Random) -> int:
+def _sample_label(labels: Sequence[int], random: Random) -> int:
     return labels[int(random.integers(len(labels)))] if labels else _NO_LABEL
 
 
-def _locate_structure(pixels: Pixels, label: Values, ops: Operations) -> tuple[_Axis, _Axis]:
-    """Return where a class lies in any frame of each clip."""
+def _locate_structure(pixels: Pixels, label: Values, ops: Operations) -> tuple[_AxisStatistics, _AxisStatistics]:
+    """Return the statistics of a class along rows and columns, over the union of its masks in each clip."""
     is_inside = ops.to_float((pixels.masks == label).any(axis=1, keepdims=True))
     height, width = pixels.size
 
-    def describe(indices: Values, counts: Values) -> _Axis:
+    def describe(indices: Values, counts: Values) -> _AxisStatistics:
         area = counts.sum(axis=CLIP_AXES, keepdims=True)
         weights = counts / area.clip(1)
         offsets = indices - (weights * indices).sum(axis=CLIP_AXES, keepdims=True)
         variance = (weights * offsets**2).sum(axis=CLIP_AXES, keepdims=True)
-        return _Axis(indices, offsets, ops.xp.sqrt(variance), area > 0)
+        return _AxisStatistics(indices, offsets, ops.xp.sqrt(variance), area > 0)
 
     rows = describe(ops.count_to(height, label)[:, None], is_inside.sum(axis=4, keepdims=True))
     columns = describe(ops.count_to(width, label), is_inside.sum(axis=3, keepdims=True))
     return rows, columns
 
 
-def _bend(pixels: Pixels, grids: Values, axes: tuple[_Axis, _Axis], pulls: Values, ops: Operations) -> Pixels:
-    """Fetch each pixel from further away from the structure, by the fraction ``pulls`` [N,1,2,H,W] of its offset."""
+def _apply_deformation(
+    pixels: Pixels, grids: Values, axes: tuple[_AxisStatistics, _AxisStatistics], pulls: Values, ops: Operations
+) -> Pixels:
+    """Apply the elastic field ``grids``, and pull pixels towards the structure.
+
+    Each pixel is sampled from further away from the centroid, by the fraction ``pulls`` [N,1,2,H,W] of its offset.
+    """
     fields = ops.enlarge(grids, pixels.size)
-    sources = []
-    for number, (axis, side) in enumerate(zip(axes, pixels.size, strict=True)):
-        channel = slice(number, number + 1)
+    source_coordinates = []
+    for axis_index, (axis, side) in enumerate(zip(axes, pixels.size, strict=True)):
+        channel = slice(axis_index, axis_index + 1)
         shifts = 0.02 * side * fields[:, :, channel] + axis.offsets * axis.is_present * pulls[:, :, channel]
-        room = 0.7 * (ops.xp.minimum(axis.indices, side - 1 - axis.indices) + 0.1)  # fetch nothing from outside
-        sources.append(axis.indices + room * ops.xp.tanh(shifts / room))
-    return ops.remap(pixels, *sources)
+        # Limit the shift smoothly, so that nothing is sampled from outside the frame.
+        max_shift = 0.7 * (ops.xp.minimum(axis.indices, side - 1 - axis.indices) + 0.1)
+        source_coordinates.append(axis.indices + max_shift * ops.xp.tanh(shifts / max_shift))
+    return ops.remap(pixels, *source_coordinates)
 
 
 class MarkRegion(NamedTuple):
-    """Tells a device which part of the frames is the largest, which it could find only in many passes.
+    """Passes the largest non-black component of the frames, found on the CPU, to the GPU, where labelling is slow.
 
-    The region moves with the frames, and `Operations.find_lit_pixels` looks only inside it.
+    The region is transformed with the frames, and `Operations.find_lit_pixels` looks only inside it.
     """
 
     region: Values
@@ -144,13 +162,13 @@ class MarkRegion(NamedTuple):
 
 
 class FindSector(NamedTuple):
-    """Notes the ultrasound sector before a movement, made narrower or wider by the factor ``width``."""
+    """Stores the mask of the ultrasound sector before a movement, scaled horizontally by the factor ``width``."""
 
     width: Values
 
     @staticmethod
-    def draw(random: Random) -> FindSector:
-        """Draw the change."""
+    def sample(random: Random) -> FindSector:
+        """Sample the width."""
         return FindSector(random.uniform(0.75, 1.15))
 
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
@@ -160,7 +178,7 @@ class FindSector(NamedTuple):
 
 
 class RefillSector(NamedTuple):
-    """Shows frames that were moved through the sector that `FindSector` has noted.
+    """Masks the moved frames with the sector that `FindSector` has stored.
 
     This is what another depth or another tilt of the probe does: the anatomy moves, and the sector stays. Where the
     moved frames show nothing, the sector is filled with speckle, which is background.
@@ -170,42 +188,48 @@ class RefillSector(NamedTuple):
     fine_grid: Values
 
     @staticmethod
-    def draw(size: tuple[int, int], random: Random) -> RefillSector:
-        """Draw the speckle."""
-        return RefillSector(draw_grid(9, random), draw_grid(max(size) // 2, random))
+    def sample(size: tuple[int, int], random: Random) -> RefillSector:
+        """Sample the speckle."""
+        return RefillSector(sample_grid(9, random), sample_grid(max(size) // 2, random))
 
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips."""
         xp = ops.xp
         frames = pixels.frames
         masks = pixels.masks
-        is_shown = ops.erode(ops.find_lit_pixels(pixels))
-        weights = ops.to_float(is_shown)
+        has_content = ops.erode(ops.find_lit_pixels(pixels))
+        weights = ops.to_float(has_content)
         sigma = 0.04 * max(pixels.size)
         kernel = ops.make_gaussian(sigma, round(8 * sigma + 1) // 2, frames)
         mean = ops.to_float(frames).mean(axis=CLIP_AXES, keepdims=True)
-        nearby = (ops.blur(frames[:, :1, :1] * weights, kernel) + 0.01 * mean) / (ops.blur(weights, kernel) + 0.01)
+        local_mean = (ops.blur(frames[:, :1, :1] * weights, kernel) + 0.01 * mean) / (ops.blur(weights, kernel) + 0.01)
         texture = ops.enlarge(0.35 * self.coarse_grid, pixels.size) + ops.enlarge(0.15 * self.fine_grid, pixels.size)
-        filled = xp.where(is_shown, frames, ops.to_bytes(nearby * xp.exp(texture))) * pixels.sector
+        filled = xp.where(has_content, frames, ops.to_bytes(local_mean * xp.exp(texture))) * pixels.sector
 
         is_unlabelled = masks == UNLABELLED
         has_labels = ~is_unlabelled.all(axis=(3, 4), keepdims=True)
-        masks = xp.where(has_labels & is_unlabelled & ~is_shown, 0, masks)
+        masks = xp.where(has_labels & is_unlabelled & ~has_content, 0, masks)
         is_hidden = (pixels.sector == 0) & (masks > 0)  # some data sets outline what the sector hides
         return pixels._replace(frames=filled, masks=xp.where(is_hidden, UNLABELLED, masks))
 
 
 class Effusion(NamedTuple):
-    """Darkens parts of a band around the structures of the masks, as fluid does in ultrasound."""
+    """Darkens parts of a band around the structures of the masks, as fluid does in ultrasound.
+
+    Attributes:
+        gap: the distance of the band from the structures, as a fraction of the longer side.
+        width_grid: a coarse random field that varies the band's width.
+        darkness: the fraction of the intensity that is removed.
+    """
 
     gap: Values
     width_grid: Values
     darkness: Values
 
     @staticmethod
-    def draw(random: Random) -> Effusion:
-        """Draw the change."""
-        return Effusion(random.uniform(0, 0.03), draw_grid(3, random), random.uniform(0.5, 0.9))
+    def sample(random: Random) -> Effusion:
+        """Sample the parameters."""
+        return Effusion(random.uniform(0, 0.03), sample_grid(3, random), random.uniform(0.5, 0.9))
 
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips."""

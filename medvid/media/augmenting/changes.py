@@ -1,4 +1,7 @@
-"""What all changes have in common. Each formula is written once, for NumPy's arrays and PyTorch's tensors alike."""
+"""The interfaces shared by all augmentations: `Change`, the `Pixels` that it transforms, and its `Operations`.
+
+Each augmentation is written once against `Operations`, and so runs both on NumPy arrays and on PyTorch tensors.
+"""
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
@@ -15,8 +18,8 @@ Values = Any
 CLIP_AXES = (1, 2, 3, 4)
 """The axes of one clip."""
 
-BLACK = 4
-"""Pixels up to this value are taken for the empty screen around a picture, which no scanner setting changes."""
+MAX_BLACK_LEVEL = 4
+"""Pixels up to this value count as the empty screen around the image, which no scanner setting changes."""
 
 
 class Pixels(NamedTuple):
@@ -25,8 +28,8 @@ class Pixels(NamedTuple):
     Attributes:
         frames: [N,T,C,H,W], with C 1 or 3.
         masks: [N,T,1,H,W].
-        sector: 1 where the screen showed a picture before the clip was moved, [N,1,1,H,W]; see `anatomy.FindSector`.
-        region: on a device, 1 where a picture may lie, [N,1,1,H,W]; see `anatomy.MarkRegion`.
+        sector: 1 in the imaged area before the clip was moved, [N,1,1,H,W]; see `anatomy.FindSector`.
+        region: on a GPU, 1 where the imaged area may lie, [N,1,1,H,W]; see `anatomy.MarkRegion`.
     """
 
     frames: Values
@@ -62,17 +65,17 @@ class Operations(Protocol):
 
 
 class Change(Protocol):
-    """A named tuple of the numbers and arrays that were drawn for one clip.
+    """One augmentation: a named tuple of the parameters that were sampled for one clip.
 
-    Their shapes depend only on the settings, so that those of several clips can be stacked. `apply` gets them in that
-    form: each has the shape `pad_shape`, behind an axis for the N clips.
+    Their shapes depend only on the settings, so that those of several clips can be stacked. `apply` is called on the
+    stacked form, in which each parameter has a leading axis for the N clips, followed by the shape `pad_shape`.
     """
 
     def __iter__(self) -> Iterator[Any]:
         """Yield the parameters."""
 
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
-        """Return the changed clips, and leave the given arrays as they are."""
+        """Return the augmented clips, without modifying the given arrays."""
 
 
 def pad_shape(parameter: Array | float) -> tuple[int, ...]:
@@ -85,7 +88,7 @@ def choose_dtype(parameter: Array | float) -> type[np.uint8 | np.float32]:
     return np.uint8 if getattr(parameter, "dtype", None) == np.uint8 else np.float32
 
 
-def draw_grid(cells: int, random: Random, count: int = 1) -> Array:
+def sample_grid(cells: int, random: Random, count: int = 1) -> Array:
     """Return ``count`` square grids of standard normal values, which `Operations.enlarge` turns into smooth fields."""
     return random.standard_normal((count, max(1, cells), max(1, cells)), np.float32)
 

@@ -1,6 +1,6 @@
-"""Apply the random changes that ``augment.…`` and ``clip.patch`` ask for to one clip, on the CPU.
+"""Augment one clip on the CPU, as ``augment.…`` and ``clip.patch`` configure it.
 
-OpenCV and NumPy compute them on bytes, and a grey video has a single channel meanwhile.
+OpenCV and NumPy work on uint8 pixels, and a grey video is reduced to a single channel meanwhile.
 """
 
 from collections.abc import Callable
@@ -19,11 +19,11 @@ from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.loader import Clip
 from medvid_core.errors import ConfigError
 
-_ON_STRUCTURE = 1 / 3
-"""The share of patches that are centred on a structure, as in nnU-Net (Isensee et al., Nature Methods 2021)."""
+_FOREGROUND_PATCH_PROBABILITY = 1 / 3
+"""The fraction of patches that are centred on a structure, as in nnU-Net (Isensee et al., Nature Methods 2021)."""
 
-_MARGIN = 0.25
-"""The border that is augmented with a patch, as a share of its side, so that rotating leaves no empty corners."""
+_PATCH_MARGIN = 0.25
+"""The border that is augmented with a patch, as a fraction of its side, so that rotating leaves no empty corners."""
 
 
 type SeededTransform = Callable[[Clip, int], None]
@@ -38,18 +38,18 @@ def has_augmentation(config: AugmentConfig, patch: tuple[int, ...] = ()) -> bool
 def build_augmentation(
     config: AugmentConfig, patch: tuple[int, ...] = (), transform: SeededTransform | None = None
 ) -> RandomChanges | None:
-    """Return the augmentation that ``augment.…`` and ``clip.patch`` ask for, or None if there is none."""
+    """Return the augmentation that ``augment.…`` and ``clip.patch`` configure, or None if there is none."""
     return RandomChanges(config, patch, transform) if has_augmentation(config, patch) else None
 
 
 @dataclass(frozen=True)
 class RandomChanges:
-    """medvid's `medvid_core.data.loader.Augmentation`.
+    """The built-in implementation of `medvid_core.data.loader.Augmentation`.
 
     Attributes:
         config: the settings ``augment.…``.
-        patch: the height and width of the random part of the frames that is kept; empty for whole frames.
-        transform: what ``augment.transform`` names. It comes first, so it gets whole frames, as bytes.
+        patch: the height and width of the random patch that is cut from the frames; empty for whole frames.
+        transform: the user's function that ``augment.transform`` names. It runs first, on whole uint8 frames.
     """
 
     config: AugmentConfig
@@ -72,13 +72,13 @@ class RandomChanges:
             self.transform(clip, seed)
         random = drawing.make_generator(seed)
         if not self.patch:
-            _change(clip, self.config, random)
+            _augment(clip, self.config, random)
             return
-        top, left, height, width = _choose_patch(clip.mask, self.patch, random)
-        dy, dx = (round(_MARGIN * side) if self.config.changes_clips else 0 for side in self.patch)
-        movements.cut(clip, Box(top - dy, left - dx, height + 2 * dy, width + 2 * dx))
-        _change(clip, self.config, random)
-        movements.cut(clip, Box(dy, dx, height, width))
+        top, left, height, width = _sample_patch(clip.mask, self.patch, random)
+        margin_y, margin_x = (round(_PATCH_MARGIN * side) if self.config.changes_clips else 0 for side in self.patch)
+        movements.cut(clip, Box(top - margin_y, left - margin_x, height + 2 * margin_y, width + 2 * margin_x))
+        _augment(clip, self.config, random)
+        movements.cut(clip, Box(margin_y, margin_x, height, width))
 
     def shift(self, clip: Clip, seed: int) -> None:
         """Move the clip by up to ``pad`` pixels, as EchoNet-Dynamic does by adding a border and cropping."""
@@ -86,12 +86,12 @@ class RandomChanges:
         movements.cut(clip, Box(top, left, *clip.size))
 
     def keep_only_patch(self) -> RandomChanges | None:
-        """Return what cuts out a patch and changes nothing else; None without ``clip.patch``."""
+        """Return an augmentation that only cuts out a patch; None without ``clip.patch``."""
         return build_augmentation(AugmentConfig(), self.patch)
 
 
-def _change(clip: Clip, config: AugmentConfig, random: Random) -> None:
-    """Draw the changes, and apply them. Other streams of images get the changes of colour too."""
+def _augment(clip: Clip, config: AugmentConfig, random: Random) -> None:
+    """Sample the augmentations, and apply them in place. Other image streams get the photometric ones too."""
     if not config.changes_clips:
         return
     clip.video = drawing.drop_equal_channels(clip.video)
@@ -126,13 +126,13 @@ def _change(clip: Clip, config: AugmentConfig, random: Random) -> None:
     clip.streams |= {name: finish(clip.streams[name]) for name in image_names}
 
 
-def _choose_patch(mask: Tensor, size: tuple[int, ...], random: Random) -> Box:
+def _sample_patch(mask: Tensor, size: tuple[int, ...], random: Random) -> Box:
     """Return a rectangle inside the frames. Small and large classes are equally likely to be at its centre."""
-    room = np.subtract(mask.shape[-2:], size)
-    corner = random.integers(room + 1)
-    if random.random() < _ON_STRUCTURE:
+    max_corner = np.subtract(mask.shape[-2:], size)
+    corner = random.integers(max_corner + 1)
+    if random.random() < _FOREGROUND_PATCH_PROBABILITY:
         classes = 1 + np.flatnonzero(mask.flatten().bincount()[1:UNLABELLED].numpy())
         if len(classes):
             pixels = (mask == int(random.choice(classes))).nonzero().numpy()
             corner = random.choice(pixels)[1:] - np.floor_divide(size, 2)
-    return Box(*corner.clip(0, room).tolist(), *size)
+    return Box(*corner.clip(0, max_corner).tolist(), *size)

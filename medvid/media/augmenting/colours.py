@@ -1,4 +1,4 @@
-"""Change the tone, the colour, the sharpness and the noise of a clip's images."""
+"""Photometric augmentations: brightness, contrast, gamma, saturation, sharpness, blur and Gaussian noise."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -17,11 +17,11 @@ _SMOOTHING = np.array([[1, 1, 1], [1, 5, 1], [1, 1, 1]]) / 13
 _IDENTITY = np.pad([[1.0]], 1)
 
 
-def draw_colour_changes(config: AugmentConfig, frames: int, random: Random) -> Iterator[Change]:
-    """Draw the changes of a clip with this number of frames. A factor of 1 changes nothing."""
+def sample_colour_changes(config: AugmentConfig, num_frames: int, random: Random) -> Iterator[Change]:
+    """Sample the photometric augmentations of a clip. A factor of 1 changes nothing."""
     ranges = np.array([config.brightness, config.contrast, config.saturation, config.sharpness])
     lowest = np.maximum(0, 1 - ranges)
-    factors = lowest + (1 + ranges - lowest) * random.random((frames if config.colour_per_frame else 1, 4))
+    factors = lowest + (1 + ranges - lowest) * random.random((num_frames if config.colour_per_frame else 1, 4))
     brightness, contrast, saturation, sharpness = factors.T.reshape(4, -1, 1, 1, 1)
     gamma = random.uniform(*config.gamma_range) if random.random() < config.gamma else 1.0
     if config.brightness or config.contrast or gamma != 1:

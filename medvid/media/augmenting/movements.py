@@ -1,4 +1,4 @@
-"""Mirror, cut and warp a clip. Its mask, its other streams and its points follow the video.
+"""Geometric augmentations: flips, crops and affine warps. A clip's mask, other streams and points move with it.
 
 A change that is a movement has two methods: ``move`` for a clip on the CPU, and ``apply`` for clips on a device.
 """
@@ -18,12 +18,12 @@ from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.loader import Clip
 
-_PLANES = 4
-"""OpenCV moves this many planes fastest, as the channels of one picture."""
+_PLANES_PER_WARP = 4
+"""OpenCV warps planes fastest in groups of this many, as the channels of one image."""
 
 
 class Movement(NamedTuple):
-    """Takes the place p to ``matrix @ p + shift``. Places are x and y in pixels from the middle of the picture."""
+    """An affine map from p to ``matrix @ p + shift``. Points are (x, y) in pixels from the centre of the image."""
 
     matrix: Floats
     shift: Floats
@@ -53,16 +53,16 @@ class Mirroring(NamedTuple):
 
 
 class Enlargement(NamedTuple):
-    """The `Movement` that lets a rectangle inside the frames fill them."""
+    """A resized crop: the `Movement` that makes a rectangle inside the frames fill them."""
 
     matrix: Values
     shift: Values
 
     @staticmethod
-    def of_box(box: Box, size: tuple[int, int]) -> Enlargement:
+    def from_box(box: Box, size: tuple[int, int]) -> Enlargement:
         """Return the change for a rectangle in frames of a height and width."""
         zoom = np.diag([size[1] / box.width, size[0] / box.height])
-        return Enlargement(zoom, -zoom @ _find_middle(box, size))
+        return Enlargement(zoom, -zoom @ _find_centre(box, size))
 
     def move(self, clip: Clip) -> None:
         """Change a clip in place."""
@@ -74,7 +74,7 @@ class Enlargement(NamedTuple):
 
 
 class Warp(NamedTuple):
-    """Any `Movement`. What comes into the frames from outside repeats their border, or is black."""
+    """An arbitrary `Movement`. Areas from outside the frames repeat the border, or are black."""
 
     matrix: Values
     shift: Values
@@ -92,7 +92,7 @@ class Warp(NamedTuple):
 def mirror(clip: Clip, axis: int) -> None:
     """Swap left and right (``axis`` -1), or top and bottom (-2)."""
     signs = (-1.0, 1.0) if axis == -1 else (1.0, -1.0)
-    _apply(clip, Movement(np.diag(signs), np.zeros(2)), lambda pictures, kind: pictures.flip(axis))
+    _transform_clip(clip, Movement(np.diag(signs), np.zeros(2)), lambda images, kind: images.flip(axis))
 
 
 def cut(clip: Clip, box: Box) -> None:
@@ -100,13 +100,13 @@ def cut(clip: Clip, box: Box) -> None:
     rows = slice(max(0, box.top), max(0, box.top + box.height))
     columns = slice(max(0, box.left), max(0, box.left + box.width))
 
-    def resample(pictures: Tensor, kind: str) -> Tensor:
-        shown = pictures[..., rows, columns]
-        part = pictures.new_full((*shown.shape[:-2], box.height, box.width), UNLABELLED if kind == "classes" else 0)
-        Box(rows.start - box.top, columns.start - box.left, *shown.shape[-2:]).cut(part).copy_(shown)
-        return part
+    def resample(images: Tensor, kind: str) -> Tensor:
+        visible = images[..., rows, columns]
+        cropped = images.new_full((*visible.shape[:-2], box.height, box.width), UNLABELLED if kind == "classes" else 0)
+        Box(rows.start - box.top, columns.start - box.left, *visible.shape[-2:]).cut(cropped).copy_(visible)
+        return cropped
 
-    _apply(clip, Movement(np.eye(2), -_find_middle(box, clip.size)), resample)
+    _transform_clip(clip, Movement(np.eye(2), -_find_centre(box, clip.size)), resample)
 
 
 def warp(clip: Clip, movement: Movement, repeated: Collection[str] = ()) -> None:
@@ -114,23 +114,23 @@ def warp(clip: Clip, movement: Movement, repeated: Collection[str] = ()) -> None
 
     Streams of the kinds ``repeated`` repeat their border instead. The video is of the kind ``image``.
     """
-    middle = (np.array(clip.size[::-1]) - 1) / 2
-    affine = np.column_stack([movement.matrix, movement.shift + middle - movement.matrix @ middle])
+    centre = (np.array(clip.size[::-1]) - 1) / 2
+    affine = np.column_stack([movement.matrix, movement.shift + centre - movement.matrix @ centre])
 
-    def resample(pictures: Tensor, kind: str) -> Tensor:
+    def resample(images: Tensor, kind: str) -> Tensor:
         if kind != "classes":
             border = cv2.BORDER_REPLICATE if kind in repeated else cv2.BORDER_CONSTANT
-            return _warp_planes(pictures, affine, cv2.INTER_LINEAR, border, 0)
-        if (pictures.numpy() == UNLABELLED).all():
-            return pictures
-        return _warp_planes(pictures, affine, cv2.INTER_NEAREST, cv2.BORDER_CONSTANT, UNLABELLED)
+            return _warp_planes(images, affine, cv2.INTER_LINEAR, border, 0)
+        if (images.numpy() == UNLABELLED).all():
+            return images
+        return _warp_planes(images, affine, cv2.INTER_NEAREST, cv2.BORDER_CONSTANT, UNLABELLED)
 
-    _apply(clip, movement, resample)
+    _transform_clip(clip, movement, resample)
 
 
-def _apply(clip: Clip, movement: Movement, resample: Callable[[Tensor, str], Tensor]) -> None:
-    """Move the points, turn and scale the vectors, and call ``resample(pictures, kind)`` for all that has pixels."""
-    matrix, shift = (torch.from_numpy(part).float() for part in movement)
+def _transform_clip(clip: Clip, movement: Movement, resample: Callable[[Tensor, str], Tensor]) -> None:
+    """Transform a clip's points and vectors, and call ``resample(images, kind)`` for every stream with pixels."""
+    matrix, shift = (torch.from_numpy(array).float() for array in movement)
     clip.video = resample(clip.video, "image")
     clip.mask = resample(clip.mask, "classes")
     clip.points = {name: points @ matrix.T + shift for name, points in clip.points.items()}
@@ -141,19 +141,21 @@ def _apply(clip: Clip, movement: Movement, resample: Callable[[Tensor, str], Ten
         clip.streams[name] = stream @ matrix.T + shift if kind == "points" else resample(stream, kind)
 
 
-def _find_middle(box: Box, size: tuple[int, int]) -> Floats:
-    """Return the place of a rectangle's middle in pictures of a height and width."""
+def _find_centre(box: Box, size: tuple[int, int]) -> Floats:
+    """Return the centre (x, y) of a rectangle, relative to the centre of an image of a height and width."""
     return np.array([box.left + (box.width - size[1]) / 2, box.top + (box.height - size[0]) / 2])
 
 
-def _warp_planes(pictures: Tensor, affine: Floats, interpolation: int, border: int, fill: int) -> Tensor:
+def _warp_planes(images: Tensor, affine: Floats, interpolation: int, border: int, fill: int) -> Tensor:
     """Apply one map [2,3] between pixel coordinates to all planes of a tensor [...,H,W]."""
-    height, width = pictures.shape[-2:]
-    planes = pictures.reshape(-1, height, width).numpy()
-    moved = np.empty(planes.shape, planes.dtype)
-    last = max(0, len(planes) - _PLANES)  # the last group overlaps: a smaller one would be rounded differently
-    for first in (*range(0, last, _PLANES), last):
-        picture = cv2.merge(list(planes[first : first + _PLANES]))
-        picture = cv2.warpAffine(picture, affine, (width, height), None, interpolation, border, (fill,) * _PLANES)
-        cv2.split(picture, list(moved[first : first + _PLANES]))
-    return torch.from_numpy(moved).view(pictures.shape)
+    height, width = images.shape[-2:]
+    planes = images.reshape(-1, height, width).numpy()
+    warped = np.empty(planes.shape, planes.dtype)
+    last = max(0, len(planes) - _PLANES_PER_WARP)  # the last group overlaps: a smaller one would be rounded differently
+    for first in (*range(0, last, _PLANES_PER_WARP), last):
+        merged = cv2.merge(list(planes[first : first + _PLANES_PER_WARP]))
+        merged = cv2.warpAffine(
+            merged, affine, (width, height), None, interpolation, border, (fill,) * _PLANES_PER_WARP
+        )
+        cv2.split(merged, list(warped[first : first + _PLANES_PER_WARP]))
+    return torch.from_numpy(warped).view(images.shape)

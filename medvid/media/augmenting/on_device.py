@@ -7,16 +7,17 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid.media.augmenting.changes import BLACK, Pixels
+from medvid.media.augmenting.changes import MAX_BLACK_LEVEL, Pixels
 from medvid_core.data.cases import UNLABELLED
 
 xp = torch
 
-_STRAIGHT, _DIAGONAL = 0.955, 1.3693
+_STRAIGHT_STEP = 0.955
+_DIAGONAL_STEP = 1.3693
 """The lengths of a step in OpenCV's chamfer distance (Borgefors, 1986)."""
 
 _FAR = 1e5
-"""More pixels than any distance within a frame."""
+"""A finite substitute for infinity: more pixels than any distance within a frame."""
 
 
 def to_float(values: Tensor) -> Tensor:
@@ -81,21 +82,21 @@ def measure_distance(is_outside: Tensor) -> Tensor:
 
     A shortest path has one straight and one diagonal leg, so one pass along each of the four lines finds it.
     """
-    distance = _spread_down_columns(_FAR * is_outside, _STRAIGHT)
-    distance = _spread_down_columns(distance.mT, _STRAIGHT).mT
+    distance = _spread_down_columns(_FAR * is_outside, _STRAIGHT_STEP)
+    distance = _spread_down_columns(distance.mT, _STRAIGHT_STEP).mT
     height, width = distance.shape[-2:]
     for _ in range(2):
         # Read with rows that are one shorter, each row begins one pixel later: diagonals become columns.
         padded = F.pad(distance.flip(-1), (0, height), value=_FAR).flatten(-2)
         sheared = torch.unflatten(padded[..., :-height], -1, (height, -1))
-        spread = _spread_down_columns(sheared, _DIAGONAL).flatten(-2)
+        spread = _spread_down_columns(sheared, _DIAGONAL_STEP).flatten(-2)
         distance = torch.unflatten(F.pad(spread, (0, height)), -1, (height, -1))[..., :width]
     return distance
 
 
 def find_lit_pixels(pixels: Pixels) -> Tensor:
-    """Return the convex hull of what is not black within ``pixels.region``, which stands for the largest part."""
-    is_lit = (pixels.frames.amax((1, 2), keepdim=True) > BLACK) & (pixels.region > 0)
+    """Return the convex hull of the non-black pixels within ``pixels.region``, the largest connected component."""
+    is_lit = (pixels.frames.amax((1, 2), keepdim=True) > MAX_BLACK_LEVEL) & (pixels.region > 0)
     columns = count_to(is_lit.shape[-1], is_lit)
     # The right edge of the hull is the left one of the negated columns.
     signed_columns = torch.stack([columns, -columns]).view(2, 1, -1)
@@ -112,7 +113,7 @@ def squeeze_columns(planes: Tensor, factors: Tensor) -> Tensor:
 
 
 def remap(pixels: Pixels, rows: Tensor, columns: Tensor) -> Pixels:
-    """Fetch each pixel of frames and masks from a position inside them."""
+    """Resample frames and masks at the source coordinates ``rows`` and ``columns``."""
     height, width = pixels.size
     grid = torch.stack([(2 * columns + 1) / width - 1, (2 * rows + 1) / height - 1], -1)[:, 0, 0]
     return _sample(pixels, grid, grid, padding="border")
@@ -164,7 +165,7 @@ def _pad_by_mirroring(images: Tensor, axis: int, radius: int) -> Tensor:
 
 
 def _spread_down_columns(distance: Tensor, step: float) -> Tensor:
-    """Lower each distance to that of any pixel in its column, plus the way there."""
+    """Run a 1-D distance transform: lower each value to that of any pixel in its column plus ``step`` per row."""
     ramp = step * count_to(distance.shape[-2], distance)[:, None]
     both_ways = torch.stack([distance, distance.flip(-2)])
     down, up = (both_ways - ramp).cummin(-2).values + ramp
@@ -172,7 +173,7 @@ def _spread_down_columns(distance: Tensor, step: float) -> Tensor:
 
 
 def _find_left_edge(first_lit: Tensor) -> Tensor:
-    """Return where the convex hull begins in each row, from where the lit pixels do, [...,H]. `_FAR` is nowhere.
+    """Return the convex hull's first column in each row, given the first non-black ones, [...,H]. `_FAR` means none.
 
     Each side of the hull is the line of least slope from its first point to any later one. As in OpenCV, the hull
     includes the pixels through which that line is drawn.
@@ -180,7 +181,8 @@ def _find_left_edge(first_lit: Tensor) -> Tensor:
     rows = count_to(first_lit.shape[-1], first_lit)
     gaps = rows - rows[:, None]
     has_pixels = first_lit < _FAR
-    others, is_other_lit = first_lit[..., None, :], has_pixels[..., None, :]
+    others = first_lit[..., None, :]
+    is_other_lit = has_pixels[..., None, :]
     slopes = torch.where((gaps > 0) & is_other_lit, (others - first_lit[..., None]) / gaps, _FAR).amin(-1, True)
     slopes = torch.where((slopes < _FAR) & has_pixels[..., None], slopes, 0)
     rises = slopes * gaps

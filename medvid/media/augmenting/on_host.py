@@ -1,4 +1,7 @@
-"""The image operations for one clip on the CPU. OpenCV computes them plane by plane, so that it starts no threads."""
+"""The image operations of `changes.Operations` for one clip on the CPU, in NumPy and OpenCV.
+
+Arrays have the axes [N,T,C,H,W] with N = 1. OpenCV is called plane by plane, so that it starts no threads.
+"""
 
 import sys
 from collections.abc import Callable
@@ -7,14 +10,14 @@ from typing import cast
 import cv2
 import numpy as np
 
-from medvid.media.augmenting.changes import BLACK, Change, Operations, Pixels, choose_dtype, pad_shape
+from medvid.media.augmenting.changes import MAX_BLACK_LEVEL, Change, Operations, Pixels, choose_dtype, pad_shape
 from medvid_core.arrays import Array, Bools
 
 xp = np
 
 
 def apply_change(change: Change, pixels: Pixels) -> Pixels:
-    """Apply a change to the pixels of one clip."""
+    """Apply an augmentation to the pixels of one clip. This module itself serves as its `Operations`."""
     stacked = [np.asarray(value, choose_dtype(value)).reshape(1, *pad_shape(value)) for value in change]
     return type(change)(*stacked).apply(pixels, cast(Operations, sys.modules[__name__]))
 
@@ -87,22 +90,24 @@ def measure_distance(is_outside: Bools) -> Array:
 
 
 def find_lit_pixels(pixels: Pixels) -> Bools:
-    """Return where the screen shows a picture, [N,1,1,H,W]: the convex hull of the largest part that is not black."""
-    lit: Array = (pixels.frames.max((0, 1, 2)) > BLACK).view(np.uint8)
-    if parts := cv2.findContours(lit, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)[0]:
-        lit = cv2.fillConvexPoly(np.zeros_like(lit), cv2.convexHull(max(parts, key=cv2.contourArea)), (1,))
+    """Return the imaged area, [N,1,1,H,W]: the convex hull of the largest connected component that is not black."""
+    lit: Array = (pixels.frames.max((0, 1, 2)) > MAX_BLACK_LEVEL).view(np.uint8)
+    contours = cv2.findContours(lit, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)[0]
+    if contours:
+        lit = cv2.fillConvexPoly(np.zeros_like(lit), cv2.convexHull(max(contours, key=cv2.contourArea)), (1,))
     return lit.view(bool)[None, None, None]
 
 
 def squeeze_columns(planes: Array, factors: Array) -> Array:
-    """Scale the width of uint8 planes about their middle, by the factor of their clip. What comes in is 0."""
-    (height, width), factor = planes.shape[-2:], factors.item()
+    """Scale the width of uint8 planes about their centre, by the factor of their clip. Empty areas become 0."""
+    height, width = planes.shape[-2:]
+    factor = factors.item()
     affine = np.array([[factor, 0, (1 - factor) * width / 2], [0, 1, 0]])
     return map_planes(lambda plane: cv2.warpAffine(plane, affine, (width, height), flags=cv2.INTER_NEAREST), planes)
 
 
 def remap(pixels: Pixels, rows: Array, columns: Array) -> Pixels:
-    """Fetch each pixel of frames and masks from a position inside them, given as two planes [N,1,1,H,W]."""
+    """Resample frames and masks at the source coordinates ``rows`` and ``columns``, each [N,1,1,H,W]."""
 
     def fetch(planes: Array, interpolation: int) -> Array:
         maps = columns[0, 0, 0], rows[0, 0, 0]
@@ -120,6 +125,6 @@ def map_planes(function: Callable[[Array], Array], images: Array) -> Array:
 
 def _repeat_for_frames(parameters: Array, frames: Array) -> list[Array]:
     """Return the parameter of each frame, from those of a clip [1,1 or T,1,…]."""
-    of_frames: list[Array] = list(parameters[0, :, 0])
+    per_frame: list[Array] = list(parameters[0, :, 0])
     repeats: int = frames.shape[1] // parameters.shape[1]
-    return of_frames * repeats
+    return per_frame * repeats

@@ -1,6 +1,6 @@
-"""Write the pixels of a batch, and the changes that were drawn for its clips, into one buffer for a device.
+"""Pack a batch's pixels and sampled augmentation parameters into one buffer, for a single transfer to the GPU.
 
-The clips that get the same kind of change form a `Group`, whose parameters are stacked as the formulas take them.
+The clips that get the same class of augmentation form a `Group`, whose parameters are stacked along the clip axis.
 """
 
 import math
@@ -18,8 +18,8 @@ from medvid_core.arrays import Array
 GROUP_PIXELS = 2**21
 """A group has at most this many pixels, or a single clip. That limits the memory of its intermediate results."""
 
-_GROUP_SIZES = 8
-"""Groups are filled up to one of about this many sizes, so that few graphs serve all batches."""
+_NUM_GROUP_SIZES = 8
+"""Groups are padded to one of about this many sizes, so that a few CUDA graphs serve all batches."""
 
 _ALIGNMENT = 64
 
@@ -33,7 +33,7 @@ class Field(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The offset behind its last byte."""
+        """The offset just after its last byte."""
         return self.offset + math.prod(self.shape) * np.dtype(self.dtype).itemsize
 
     def view_array(self, buffer: Array) -> Array:
@@ -82,12 +82,15 @@ def pack_clips(
         changes: those of each clip.
         allocate: returns the buffer for a number of bytes.
     """
-    count, (length, height, width) = len(videos), masks[0].shape
+    num_clips = len(videos)
+    num_frames, height, width = masks[0].shape
     channels = max(video.shape[1] for video in videos)
-    shapes = [(count, length, planes, height, width) for planes in (channels, 1)]
+    shapes = [(num_clips, num_frames, planes, height, width) for planes in (channels, 1)]
     frame_field, mask_field = _arrange_fields([(shape, "uint8") for shape in shapes])
-    groups, members, end = [], [], mask_field.end
-    for rows in _divide_into_groups(changes, length * height * width):
+    groups = []
+    members = []
+    end = mask_field.end
+    for rows in _divide_into_groups(changes, num_frames * height * width):
         _, first_change = rows[0]
         parameters = [((len(rows), *pad_shape(value)), choose_dtype(value).__name__) for value in first_change]
         group = Group(type(first_change), _arrange_fields([((len(rows),), "int64"), *parameters]), _align(end))
@@ -109,22 +112,22 @@ def pack_clips(
 
 
 def _divide_into_groups(changes: Sequence[Sequence[Change]], clip_pixels: int) -> Iterator[list[tuple[int, Change]]]:
-    """Yield the clip indices and changes of each group. It is filled up with its last clip, which does no harm."""
+    """Yield the (clip index, change) rows of each group. Padding repeats the last row, which gives the same result."""
     by_kind: dict[type[Change], list[tuple[int, Change]]] = {kind: [] for kind in drawing.ORDER}
     for index, clip_changes in enumerate(changes):
         for change in clip_changes:
             by_kind[type(change)].append((index, change))
-    largest = min(len(changes), max(1, GROUP_PIXELS // clip_pixels))
-    step = math.ceil(largest / _GROUP_SIZES)
+    max_group_size = min(len(changes), max(1, GROUP_PIXELS // clip_pixels))
+    step = math.ceil(max_group_size / _NUM_GROUP_SIZES)
     for all_rows in by_kind.values():
-        for first in range(0, len(all_rows), largest):
-            rows = all_rows[first : first + largest]
-            size = min(largest, step * math.ceil(len(rows) / step))
+        for first in range(0, len(all_rows), max_group_size):
+            rows = all_rows[first : first + max_group_size]
+            size = min(max_group_size, step * math.ceil(len(rows) / step))
             yield rows + rows[-1:] * (size - len(rows))
 
 
 def _arrange_fields(arrays: Sequence[tuple[tuple[int, ...], str]]) -> tuple[Field, ...]:
-    """Return the fields of arrays with these shapes and types, one behind the other."""
+    """Return the fields of consecutive, aligned arrays with these shapes and types."""
     fields: list[Field] = []
     for shape, dtype in arrays:
         fields.append(Field(_align(fields[-1].end) if fields else 0, shape, dtype))

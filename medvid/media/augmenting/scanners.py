@@ -1,4 +1,7 @@
-"""Changes that imitate other scanners."""
+"""Intensity augmentations that imitate other scanners: clutter, smoothing, gain, tint and overlays.
+
+Each class holds the parameters of one augmentation, and follows the protocol `changes.Change`.
+"""
 
 import math
 from typing import NamedTuple
@@ -8,25 +11,28 @@ import numpy as np
 
 from medvid.media.augmenting import on_host
 from medvid.media.augmenting.changes import (
-    BLACK,
     CLIP_AXES,
+    MAX_BLACK_LEVEL,
     Operations,
     Pixels,
     Random,
     Values,
-    draw_grid,
     make_blur_kernel,
+    sample_grid,
 )
 
 Shape = tuple[int, ...]
 """The shape of a clip's frames, [T,C,H,W], with C 1 or 3."""
 
-_SIGMAS = (0.003, 0.01)
+_SIGMA_RANGE = (0.003, 0.01)
 """The range of a smoothing's standard deviation, as fractions of the longer side."""
 
 
 class Clutter(NamedTuple):
-    """A haze that stands still, a shadow, and grain that differs from frame to frame."""
+    """Ultrasound artefacts: static haze, an acoustic shadow, and multiplicative grain that differs between frames.
+
+    ``haze``, ``shadow`` and ``grain`` are strengths. The grids are coarse random fields that set their spatial pattern.
+    """
 
     haze: Values
     haze_grid: Values
@@ -37,20 +43,28 @@ class Clutter(NamedTuple):
 
     @staticmethod
     def draw(shape: Shape, random: Random) -> Clutter:
-        """Draw the change. The grain is enlarged at once, because the size of its grid varies."""
-        frames, _, height, width = shape
-        haze = random.uniform(0, 0.4), draw_grid(6, random)
-        shadow = random.uniform(0, 0.8), draw_grid(5, random)
-        grain_grids = draw_grid(round(max(height, width) * random.uniform(0.4, 1)), random, frames)
-        return Clutter(*haze, *shadow, on_host.enlarge(grain_grids[:, None], (height, width)), random.uniform(0, 0.2))
+        """Sample the parameters. The grain is upsampled here: its grid varies in size, and so cannot be stacked."""
+        num_frames, _, height, width = shape
+        haze = random.uniform(0, 0.4)
+        haze_grid = sample_grid(6, random)
+        shadow = random.uniform(0, 0.8)
+        shadow_grid = sample_grid(5, random)
+        grain_cells = round(max(height, width) * random.uniform(0.4, 1))
+        grain_grids = sample_grid(grain_cells, random, num_frames)
+        grain_field = on_host.enlarge(grain_grids[:, None], (height, width))
+        return Clutter(haze, haze_grid, shadow, shadow_grid, grain_field, grain=random.uniform(0, 0.2))
 
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips."""
         frames = pixels.frames
-        is_lit = ops.xp.amax(frames, axis=(1, 2), keepdims=True) > BLACK
-        haze = self.haze * _estimate_mean(frames, ops) * ops.enlarge(self.haze_grid, pixels.size).clip(0) * is_lit
-        light = 1 - self.shadow * (ops.enlarge(self.shadow_grid, pixels.size) - 0.5).clip(0, 1)
-        return pixels._replace(frames=ops.to_bytes((frames * light + haze) * (1 + self.grain * self.grain_field)))
+        is_foreground = ops.xp.amax(frames, axis=(1, 2), keepdims=True) > MAX_BLACK_LEVEL
+        haze = (
+            self.haze * _estimate_mean(frames, ops) * ops.enlarge(self.haze_grid, pixels.size).clip(0) * is_foreground
+        )
+        transmission = 1 - self.shadow * (ops.enlarge(self.shadow_grid, pixels.size) - 0.5).clip(0, 1)
+        return pixels._replace(
+            frames=ops.to_bytes((frames * transmission + haze) * (1 + self.grain * self.grain_field))
+        )
 
 
 class Smoothing(NamedTuple):
@@ -61,9 +75,9 @@ class Smoothing(NamedTuple):
 
     @staticmethod
     def draw(shape: Shape, random: Random) -> Smoothing:
-        """Draw the change."""
+        """Sample the parameters."""
         side = max(shape[-2:])
-        kernel = make_blur_kernel(random.uniform(*_SIGMAS) * side, _SIGMAS[1] * side)
+        kernel = make_blur_kernel(random.uniform(*_SIGMA_RANGE) * side, _SIGMA_RANGE[1] * side)
         return Smoothing(kernel, amount=(1.0, 1.0, -1.0)[random.integers(3)])
 
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
@@ -74,7 +88,7 @@ class Smoothing(NamedTuple):
 
 
 class Gain(NamedTuple):
-    """Changes the gain, unevenly over the picture, and the curve of grey values, which may cut off the darkest ones."""
+    """A spatially varying gain, and a grey-level curve with a ``gamma`` and a ``floor`` below which pixels go black."""
 
     log_gain: Values
     grid: Values
@@ -83,10 +97,10 @@ class Gain(NamedTuple):
 
     @staticmethod
     def draw(shape: Shape, random: Random) -> Gain:
-        """Draw the change."""
+        """Sample the parameters."""
         return Gain(
             log_gain=random.uniform(-0.4, 0.3),
-            grid=draw_grid(3, random),
+            grid=sample_grid(3, random),
             floor=max(0.0, random.uniform(-0.6, 0.6)),
             gamma=math.exp(random.uniform(-0.5, 0.6)),
         )
@@ -108,7 +122,7 @@ class Tint(NamedTuple):
 
     @staticmethod
     def draw(shape: Shape, random: Random) -> Tint | None:
-        """Draw the change. Grey frames stay grey."""
+        """Sample the parameters; None for grey frames, which stay grey."""
         if shape[1] == 1:
             return None
         return Tint(balance=np.exp(random.uniform(-0.15, 0.15, (3, 1, 1))), saturation=random.uniform(0.7, 1.3))
@@ -121,35 +135,39 @@ class Tint(NamedTuple):
 
 
 class Marks(NamedTuple):
-    """Up to two thin marks over the picture, such as scanners draw for cursors, traces and labels."""
+    """Up to two thin white overlays, like a scanner's cursors, traces and labels. ``ink`` is their image, [H,W]."""
 
     ink: Values
     opacity: Values
 
     @staticmethod
     def draw(shape: Shape, random: Random) -> Marks | None:
-        """Draw the change; None for no marks."""
-        height, width = (2 * side for side in shape[-2:])  # screens are finer than clips
+        """Sample the marks; None if there are none."""
+        height, width = (2 * side for side in shape[-2:])  # render at twice the size: screens are finer than clips
         ink = np.zeros((height, width), np.uint8)
-        count = random.integers(3)
-        for _ in range(count):
+        num_marks = random.integers(3)
+        for _ in range(num_marks):
             corners = (random.random((random.integers(2, 4), 2)) * (width, height)).astype(np.int32)
             if random.random() < 0.6:
                 cv2.polylines(ink, [corners], False, (255,), 1, cv2.LINE_AA)
             else:
-                text, scale = "".join(map(chr, random.integers(43, 123, 8))), width * random.uniform(0.001, 0.002)
+                text = "".join(map(chr, random.integers(43, 123, 8)))  # eight ASCII characters from "+" to "z"
+                scale = width * random.uniform(0.001, 0.002)
                 cv2.putText(ink, text, (corners[0] * 3 // 4).tolist(), cv2.FONT_HERSHEY_SIMPLEX, scale, (255,))
         opacity = random.uniform(0.5, 1)
-        return Marks(cv2.resize(ink, None, fx=0.5, fy=0.5, interpolation=cv2.INTER_AREA), opacity) if count else None
+        if not num_marks:
+            return None
+        return Marks(cv2.resize(ink, None, fx=0.5, fy=0.5, interpolation=cv2.INTER_AREA), opacity)
 
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips."""
-        cover = self.ink * (self.opacity / 255)
-        return pixels._replace(frames=ops.to_bytes(pixels.frames + cover * (255 - pixels.frames)))
+        alpha = self.ink * (self.opacity / 255)
+        return pixels._replace(frames=ops.to_bytes(pixels.frames + alpha * (255 - pixels.frames)))
 
 
 SCANNER_CHANGES = (Clutter, Smoothing, Gain, Tint, Marks)
 
 
 def _estimate_mean(frames: Values, ops: Operations) -> Values:
+    """Return the mean intensity of each clip, from every fourth row and column."""
     return ops.to_float(frames[..., ::4, ::4]).mean(axis=CLIP_AXES, keepdims=True)

@@ -51,15 +51,15 @@ AUGMENT_PRESETS: Mapping[str, Settings] = {
 
 @dataclass
 class AugmentConfig:
-    """Random changes of training clips, drawn once per clip so that its frames stay consistent.
+    """Data augmentation of training clips. Parameters are sampled once per clip, so that its frames stay consistent.
 
     Attributes:
         preset: ``light``, ``medium``, ``heavy`` or ``none`` (no augmentation) sets all the other keys, except those
             that you also give. ``custom`` sets no other key.
         horizontal_flip: probability of swapping left and right.
         vertical_flip: probability of turning a clip upside down.
-        crop: probability of cutting out a part, which is resized to the clip's size.
-        crop_side: shortest and longest side of that part, as a fraction of the clip's.
+        crop: probability of a random crop, which is resized to the clip's size.
+        crop_side: shortest and longest side of that crop, as a fraction of the clip's.
         rotation_deg: largest rotation either way, in degrees.
         scale: largest relative zoom either way.
         translate: largest shift either way, as a fraction of the size.
@@ -69,17 +69,17 @@ class AugmentConfig:
         contrast: largest relative change of contrast.
         saturation: largest relative change of saturation.
         sharpness: largest change of the sharpness factor from 1, which leaves a frame as it is; a factor of 0 blurs.
-            For example, ``sharpness=2`` draws factors from 0 to 3.
-        colour_per_frame: draw brightness, contrast, saturation and sharpness separately for every frame, as the
+            For example, ``sharpness=2`` samples factors from 0 to 3.
+        colour_per_frame: sample brightness, contrast, saturation and sharpness separately for every frame, as the
             original Vivim does.
         gamma: probability of a gamma curve.
         gamma_range: smallest and largest gamma; above 1 is darker.
         blur: probability of Gaussian blur.
         blur_sigma: smallest and largest standard deviation of the blur, in pixels of the clip.
         noise: standard deviation of Gaussian noise, for pixel values from 0 to 1.
-        pad: pad frames by this many pixels (0 after normalisation), then crop to the clip's size at a random place.
-        wide: probability that rotation, zoom and shift are drawn from about three times their range.
-        sector: for ultrasound sectors, the share of these wide movements in which only the anatomy moves, as with
+        pad: pad frames by this many pixels (0 after normalisation), then crop to the clip's size at a random position.
+        wide: probability that rotation, zoom and shift are sampled from about three times their range.
+        sector: for ultrasound sectors, the fraction of these wide movements in which only the anatomy moves, as with
             another depth or tilt of the probe. The sector then stays in its place, and changes its width. Some
             of these clips also get an effusion.
         deform: probability that one structure of the masks shrinks or grows among its surroundings, as in a disease.
@@ -89,7 +89,7 @@ class AugmentConfig:
             A frozen encoder's features can then be cached. It needs ``clip.sampling=all``.
         skip_encoder: probability that a clip is augmented afresh, and gets zeros for a frozen encoder's cached
             features. It suits a network whose trained layers also read the frames. Other clips follow ``variants``.
-        contraction: if above 0, ``deform`` imitates a heartbeat: a structure loses up to this share of its width,
+        contraction: if above 0, ``deform`` imitates a heartbeat: a structure loses up to this fraction of its width,
             and the tissue around it thickens.
         transform: the name of the function that you give as ``transform=`` in Python, which sets this key.
     """
@@ -131,9 +131,9 @@ class AugmentConfig:
     @property
     def changes_clips(self) -> bool:
         """Whether any change is switched on, apart from ``pad``."""
-        chances = (self.horizontal_flip, self.vertical_flip, self.crop, self.deform, self.scanner, self.gamma)
+        probabilities = (self.horizontal_flip, self.vertical_flip, self.crop, self.deform, self.scanner, self.gamma)
         strengths = (self.brightness, self.contrast, self.saturation, self.sharpness, self.noise)
-        return self.moves_clips or any((*chances, self.blur, *strengths))
+        return self.moves_clips or any((*probabilities, self.blur, *strengths))
 
     def __post_init__(self) -> None:
         require_choice("augment.preset", self.preset, ("custom", *AUGMENT_PRESETS))
@@ -154,14 +154,14 @@ class AugmentConfig:
         check_setting(0 <= self.contraction < 1, "augment.contraction", self.contraction, "from 0 to below 1")
         check_setting(0 <= self.rotation_deg <= 180, "augment.rotation_deg", self.rotation_deg, "from 0 to 180")
         check_setting(self.sharpness >= 0, "augment.sharpness", self.sharpness, "0 or more")
-        for name, most in (("crop_side", 1.0), ("gamma_range", math.inf), ("blur_sigma", math.inf)):
+        for name, upper_limit in (("crop_side", 1.0), ("gamma_range", math.inf), ("blur_sigma", math.inf)):
             pair = getattr(self, name)
-            allowed = f"two rising numbers above 0{', up to 1' if most == 1 else ''}"
-            rising = len(pair) == 2 and 0 < pair[0] <= pair[1] <= most and pair[1] < math.inf
-            check_setting(rising, f"augment.{name}", pair, allowed)
+            allowed = f"two rising numbers above 0{', up to 1' if upper_limit == 1 else ''}"
+            is_valid_range = len(pair) == 2 and 0 < pair[0] <= pair[1] <= upper_limit and pair[1] < math.inf
+            check_setting(is_valid_range, f"augment.{name}", pair, allowed)
         check_setting(self.noise >= 0, "augment.noise", self.noise, "0 or more")
-        is_brought = self.transform.startswith("own-") or not self.transform
+        is_set_from_python = self.transform.startswith("own-") or not self.transform
         check_setting(
-            is_brought, "augment.transform", self.transform, "left out. Give a function as transform= in Python"
+            is_set_from_python, "augment.transform", self.transform, "left out. Give a function as transform= in Python"
         )
         check_setting(self.pad >= 0, "augment.pad", self.pad, "0 or more")

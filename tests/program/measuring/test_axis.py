@@ -11,7 +11,7 @@ from medvid.measuring.beat import beat_obstacle, find_beat
 from medvid.measuring.heart import measure_ventricle
 from medvid.measuring.mask_quality import Estimate, Quality
 from medvid.measuring.reasons import Reason
-from medvid.measuring.surroundings import Sector, survey_cine, survey_frame
+from medvid.measuring.surroundings import Sector, make_surroundings_finder, survey_frame
 from medvid.measuring.ventricle import Surroundings, find_landmarks
 from medvid.prediction.measures import measure_all
 from medvid_core import Case, OutputSpec, PredictedMasks
@@ -88,7 +88,7 @@ def test_the_other_frames_overrule_an_atrium_at_the_side():
     masks = [draw() for _ in range(5)]
     masks[2][(masks[2] != 1) & (COLUMNS > 70) & (abs(ROWS - 66) < 26)] = 3
     assert abs(survey_frame(masks[2], OUTPUT, None).towards_base[1]) > 0.7
-    around = survey_cine(masks.__getitem__, range(5), OUTPUT, None, 1.0)(2)
+    around = make_surroundings_finder(masks.__getitem__, range(5), OUTPUT, None, 1.0)(2)
     assert find_base(masks[2], around) == pytest.approx((94, 64), abs=2)
 
 
@@ -111,7 +111,7 @@ def test_a_beat_that_only_the_axis_makes_is_contradicted_by_the_areas():
         return Surroundings(np.array([0.0, 1.0] if frame == 0 else [1.0, 0.0]))
 
     masks = [draw(share) == 1 for share in (1, 0.9)]
-    found = gate.ventricle(make_case(2, metadata=ENDS), masks.__getitem__, survey=survey)
+    found = gate.measure_lv_function(make_case(2, metadata=ENDS), masks.__getitem__, get_surroundings=survey)
     assert found.function.ef.reason == Reason.AREAS
 
 

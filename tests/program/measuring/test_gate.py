@@ -44,24 +44,24 @@ def beating(column=72, length=20):
     ],
 )
 def test_views(values, reason):
-    assert gate.ventricle(case(**values), beating()).function.ef.reason == reason
+    assert gate.measure_lv_function(case(**values), beating()).function.ef.reason == reason
 
 
 def test_a_round_ventricle_needs_a_stated_view():
-    assert gate.ventricle(case(), beating(length=11)).function.ef.reason == Reason.ROUND
-    assert gate.ventricle(case(view="A2C"), beating(length=11)).function.ef.reason == ""
-    assert gate.ventricle(case(pixel_aspect=2.0), beating()).function.ef.reason == Reason.ROUND
+    assert gate.measure_lv_function(case(), beating(length=11)).function.ef.reason == Reason.ROUND
+    assert gate.measure_lv_function(case(view="A2C"), beating(length=11)).function.ef.reason == ""
+    assert gate.measure_lv_function(case(pixel_aspect=2.0), beating()).function.ef.reason == Reason.ROUND
 
 
 def test_the_scale_is_that_at_the_mask():
     edv = 4 / 3 * math.pi * 12**2 * 20 / 1000
-    found = [gate.ventricle(case(regions=PANES), beating(column)).function.edv for column in (24, 72, 48)]
+    found = [gate.measure_lv_function(case(regions=PANES), beating(column)).function.edv for column in (24, 72, 48)]
     assert [each.value for each in found[:2]] == pytest.approx([edv * 4**3, edv * 2**3], rel=0.04)
     assert (found[0].unit, found[2].reason) == ("ml", Reason.REGIONS)
 
 
 def test_a_wrong_scale_costs_the_volumes_only():
-    ef, edv, _ = gate.ventricle(case(spacing=(20.0, 20.0)), beating()).function
+    ef, edv, _ = gate.measure_lv_function(case(spacing=(20.0, 20.0)), beating()).function
     assert (ef.value, edv.reason) == (pytest.approx(55.6, abs=2), Reason.IMPOSSIBLE)
 
 
@@ -115,7 +115,7 @@ ISLAND, HOLE = np.hypot(X - 9, Y - 9) < 3, np.hypot(X - 72, Y - 32) < 4
 
 def function_with(changed, volumes=VOLUMES):
     masks = [changed.get(frame, lambda mask: mask)(sized(volume)) for frame, volume in enumerate(volumes)]
-    return gate.ventricle(case(frames=len(masks), fps=30.0, regions=PANES), masks.__getitem__).function
+    return gate.measure_lv_function(case(frames=len(masks), fps=30.0, regions=PANES), masks.__getitem__).function
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ def measure(volumes, fps=30.0, doubtful=(), cuts=()):
         case(frames=len(volumes), fps=fps, spacing=(2.0, 2.0)),
         Estimate((0.9,) * len(volumes), doubts, cuts),
     )
-    return gate.ventricle(video, lambda frame: sized(volumes[frame]), estimate=estimate)
+    return gate.measure_lv_function(video, lambda frame: sized(volumes[frame]), estimate=estimate)
 
 
 def test_several_beats_are_counted_with_their_spread():
@@ -199,12 +199,14 @@ def test_both_ends_are_of_one_beat_while_the_probe_slides():
 
 def test_named_frames_in_the_wrong_order_are_said():
     ends = case(frames=2, metadata={"ed_frame": "1.0", "es_frame": "0.0"})
-    assert gate.ventricle(ends, lambda frame: beating()(6 * frame)).function.ef.reason == Reason.REVERSED
+    assert gate.measure_lv_function(ends, lambda frame: beating()(6 * frame)).function.ef.reason == Reason.REVERSED
 
 
 def test_two_named_frames_are_a_beat():
     ends = case(frames=2, metadata={"ed_frame": "0", "es_frame": "1"})
-    assert gate.ventricle(ends, lambda frame: beating()(6 * frame)).function.ef.value == pytest.approx(55.6, abs=2)
+    assert gate.measure_lv_function(ends, lambda frame: beating()(6 * frame)).function.ef.value == pytest.approx(
+        55.6, abs=2
+    )
 
 
 @pytest.mark.parametrize(

@@ -15,10 +15,10 @@ def test_pieces_with_holes_at_and_off_the_border(place, share):
     pieces, _ = ndimage.label(mask, np.ones((3, 3)))
     assert np.array_equal(shapes.largest_piece(mask), pieces == 1 + np.bincount(pieces.ravel())[1:].argmax())
     assert np.array_equal(shapes.fill_holes(mask), ndimage.binary_fill_holes(mask))
-    assert np.array_equal(shapes.grow(mask, 3), ndimage.binary_dilation(mask, iterations=3))
+    assert np.array_equal(shapes.dilate_mask(mask, 3), ndimage.binary_dilation(mask, iterations=3))
     assert np.array_equal(shapes.list_rim(mask), np.argwhere(mask & ~ndimage.binary_erosion(mask)))
     points = np.argwhere(mask) * (0.3, 0.5)
-    centre, covariance = shapes.measure_spread(mask, (0.3, 0.5))
+    centre, covariance = shapes.measure_moments(mask, (0.3, 0.5))
     assert centre == pytest.approx(points.mean(0))
     assert covariance == pytest.approx(np.cov(points.T, bias=True))
 

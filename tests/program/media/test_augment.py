@@ -68,7 +68,7 @@ def test_an_enlarged_part_is_that_part_resized():
     video = smooth()
     box = Box(4, 9, 30, 42)
     clip = make_clip(video, vector=torch.ones(5, 2, 40, 56))
-    movements.Enlargement.of_box(box, clip.size).move(clip)
+    movements.Enlargement.from_box(box, clip.size).move(clip)
     wanted = F.interpolate(box.cut(video).float(), (40, 56), mode="bilinear")
     assert (clip.video - wanted)[..., 1:-1, 1:-1].abs().max() < 1.5
     certain = (clip.video[:, 0] - 127.5).abs() > 16
@@ -220,7 +220,7 @@ def test_colour_is_drawn_for_every_frame_where_asked():
 
 def test_the_factors_have_the_ranges_of_the_original_vivim():
     config = AugmentConfig(brightness=0.5, contrast=0.5, saturation=1.0, sharpness=2.0, colour_per_frame=True)
-    tone, saturation, sharpness = colours.draw_colour_changes(config, 2000, np.random.default_rng(0))
+    tone, saturation, sharpness = colours.sample_colour_changes(config, 2000, np.random.default_rng(0))
     of_saturation = saturation.matrices[..., 0, 0] - saturation.matrices[..., 1, 0]
     of_sharpness = 1 - 13 * sharpness.kernels[..., 0, 0]
     factors = np.column_stack([values.ravel() for values in (*tone[:2], of_saturation, of_sharpness)])

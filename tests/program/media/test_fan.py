@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from PIL import Image, ImageDraw
 
 from medvid.media import fan
-from medvid.media.fan import estimate, fan_box, find_crop
+from medvid.media.fan import estimate_sector_box, fan_box, find_crop
 from medvid.prediction.blocks import FrameBlock
 from medvid.settings.composition import compose
 from medvid_core.box import Box
@@ -61,7 +61,7 @@ def scanned(inside: np.ndarray, frames=6, letters=True, still=False, logo=True, 
 
 def close(found: Box, true: np.ndarray, within=6) -> bool:
     """Whether a rectangle holds a sector, all but a pixel or two of its tips, and little else."""
-    box = fan.around(true)
+    box = fan.compute_bounding_box(true)
     ends = [(found.top, box.top), (found.left, box.left)]
     ends += [(found.top + found.height, box.top + box.height), (found.left + found.width, box.left + box.width)]
     return all(abs(one - other) <= within for one, other in ends)
@@ -71,15 +71,15 @@ def close(found: Box, true: np.ndarray, within=6) -> bool:
 def test_a_sector_is_found_among_letters_logos_and_scales(still):
     """The tip, thinner than a letter, may be missed: some 20 pixels of 240."""
     inside = sector()
-    assert close(estimate([scanned(inside, still=still)]), inside, within=20)
+    assert close(estimate_sector_box([scanned(inside, still=still)]), inside, within=20)
 
 
 def test_a_linear_array_fills_its_rectangle():
     inside = np.zeros((240, 320), bool)
     inside[30:190, 60:260] = True
-    assert close(estimate([scanned(inside)]), inside, within=3)
+    assert close(estimate_sector_box([scanned(inside)]), inside, within=3)
     inside[:] = True
-    assert estimate([scanned(inside, letters=False, logo=False)]) == (0, 0, 240, 320)
+    assert estimate_sector_box([scanned(inside, letters=False, logo=False)]) == (0, 0, 240, 320)
 
 
 def test_a_trace_that_runs_below_is_left_out():
@@ -89,7 +89,7 @@ def test_a_trace_that_runs_below_is_left_out():
     for t, image in enumerate(images):
         x = np.arange(40 + 30 * t, 60 + 30 * t)
         image[222 + (3 * np.sin(x)).astype(int), x] = (0, 255, 0)
-    assert close(estimate([images]), inside, within=20)
+    assert close(estimate_sector_box([images]), inside, within=20)
 
 
 @pytest.mark.parametrize("still", [False, True])
@@ -98,12 +98,12 @@ def test_a_shadow_does_not_part_the_sector(still):
     inside = sector()
     images = scanned(inside, letters=False, still=still)
     images[:, 90:130] = 0
-    assert close(estimate([images]), inside, within=20)
+    assert close(estimate_sector_box([images]), inside, within=20)
 
 
 @pytest.mark.parametrize("grey", [0, 40])
 def test_where_nothing_can_be_told_the_whole_frame_is_kept(grey):
-    assert estimate([np.full((4, 50, 70, 3), grey, np.uint8)]) == (0, 0, 50, 70)
+    assert estimate_sector_box([np.full((4, 50, 70, 3), grey, np.uint8)]) == (0, 0, 50, 70)
 
 
 @settings(deadline=None, max_examples=60)
@@ -112,7 +112,7 @@ def test_the_estimate_lies_in_the_frame_whatever_is_shown(height, width, frames,
     rng = np.random.default_rng(seed)
     images = rng.integers(0, 256, (frames, height, width, 3), dtype=np.uint8)
     images *= (rng.random((height, width, 1)) < rng.random()).astype(np.uint8)
-    box = estimate([images])
+    box = estimate_sector_box([images])
     assert box.top >= 0
     assert box.left >= 0
     assert 1 <= box.height <= height - box.top

@@ -48,7 +48,7 @@ def decoded(monkeypatch):
 @pytest.mark.parametrize("settings", ["bframes=3", "bframes=16:open-gop=1", "bframes=2:b-pyramid=none"])
 @pytest.mark.parametrize("name", ["a.mp4", "a.mkv"])
 def test_frames_that_nothing_needs_are_skipped(tmp_path, monkeypatch, decoded, name, settings, threads):
-    monkeypatch.setattr(containers, "decoding_threads", lambda: threads)
+    monkeypatch.setattr(containers, "count_decoding_threads", lambda: threads)
     path, frames = str(tmp_path / name), write(tmp_path / name, settings)
     assert np.array_equal(video.read(path, [55]), frames[[55]])
     assert len(decoded) < 40
@@ -67,7 +67,7 @@ def test_wrong_time_stamps_are_found_out_wherever_reading_starts(tmp_path, numbe
 @pytest.mark.parametrize("threads", [1, 4])
 @pytest.mark.parametrize("packet", [0, 31, 89])
 def test_damage_is_found_with_any_number_of_threads(tmp_path, monkeypatch, threads, packet):
-    monkeypatch.setattr(containers, "decoding_threads", lambda: threads)
+    monkeypatch.setattr(containers, "count_decoding_threads", lambda: threads)
     write(path := tmp_path / "a.mp4", "bframes=0:qp=5")
     with av.open(str(path)) as file:
         entry = file.streams.video[0].index_entries[packet]
@@ -84,7 +84,7 @@ def test_held_frames_are_decoded_once_and_others_again(tmp_path, monkeypatch, de
     path = str(tmp_path / "a.mp4")
     frames = write(tmp_path / "a.mp4")
     with av.open(path) as file:
-        monkeypatch.setattr(held, "HELD_BYTES", room * held.count_bytes(next(file.decode(video=0))))
+        monkeypatch.setattr(held, "FRAME_CACHE_BYTES", room * held.count_frame_bytes(next(file.decode(video=0))))
     with held.hold_frames():
         video.read(path, range(90))[:] = 0  # the caller owns what it has read
         for wanted in ([55, 3], range(90)):
@@ -103,7 +103,7 @@ def test_held_images_are_decoded_once_and_others_again(tmp_path, monkeypatch):
     decoded = []
     read_image = frame_files.read_image
     monkeypatch.setattr(frame_files, "read_image", lambda path: decoded.append(path) or read_image(path))
-    monkeypatch.setattr(held, "HELD_BYTES", 2 * 5 * 4 * 3 + 1)
+    monkeypatch.setattr(held, "FRAME_CACHE_BYTES", 2 * 5 * 4 * 3 + 1)
     source = Source(paths=paths, reader="frames")
     with held.hold_frames():
         read_images(source, range(3))[:] = 9  # the caller owns what it has read

@@ -212,8 +212,10 @@ def test_packets_are_found_after_a_header_and_among_times_that_look_like_their_m
 @pytest.mark.parametrize("kind", ["h264.mp4", "mjpeg.avi"])
 def test_a_file_with_an_index_is_not_read_whole(tmp_path, monkeypatch, kind):
     stamps = [40 * n + 7 * (n % 3) for n in range(60)] if kind == "h264.mp4" else None
-    path, read, limited = write(tmp_path / kind, kind, 60, stamps_ms=stamps), [], containers._limited
-    monkeypatch.setattr(containers, "_limited", lambda *a: (read.append(1) or packet for packet in limited(*a)))
+    path, read, limited = write(tmp_path / kind, kind, 60, stamps_ms=stamps), [], containers._demux_with_limit
+    monkeypatch.setattr(
+        containers, "_demux_with_limit", lambda *a: (read.append(1) or packet for packet in limited(*a))
+    )
     assert video.probe(path).times_s == pytest.approx(np.divide(stamps or [], 1000))
     np.testing.assert_array_equal(video.read(path, [47, 2]), all_frames(path)[[47, 2]])
     assert len(read) <= 8
@@ -221,7 +223,7 @@ def test_a_file_with_an_index_is_not_read_whole(tmp_path, monkeypatch, kind):
 
 def test_a_stream_starts_before_all_is_decoded_and_goes_on_after_a_jump(tmp_path, sound, monkeypatch):
     (tmp_path / "a.ts").write_bytes(Path(sound("h264.ts")).read_bytes() * 2)
-    monkeypatch.delattr(containers, "list_decoded")
+    monkeypatch.delattr(containers, "list_frames_by_decoding")
     times = [time for _, time in video.iterate(str(tmp_path / "a.ts"))]
     assert times == pytest.approx(np.arange(160) * 1.001 / 30)
 
@@ -287,7 +289,7 @@ def test_a_late_frame_is_reached_from_a_keyframe(sound, decoded, kind):
 
 
 def test_overlapping_windows_of_frames_too_large_to_keep(sound, decoded, monkeypatch):
-    monkeypatch.setattr(cursors, "RECENT_BYTES", 1)
+    monkeypatch.setattr(cursors, "MAX_RECENT_BYTES", 1)
     for first in range(0, 64, 8):
         video.read(sound("a.gif"), range(first, first + 16))
     assert len(decoded) <= 2 * 80
@@ -296,12 +298,12 @@ def test_overlapping_windows_of_frames_too_large_to_keep(sound, decoded, monkeyp
 @pytest.mark.parametrize(("looked_at", "kept"), [(4, 8), (70, 1)])
 def test_starting_again_does_not_fill_the_memory_for_overlaps(sound, decoded, monkeypatch, looked_at, kept):
     """The beginning of a video is looked at before all of it is read."""
-    monkeypatch.setattr(cursors, "RECENT_BYTES", 60)
-    monkeypatch.setattr(cursors, "count_bytes", lambda frame: 1)
+    monkeypatch.setattr(cursors, "MAX_RECENT_BYTES", 60)
+    monkeypatch.setattr(cursors, "count_frame_bytes", lambda frame: 1)
     path = sound("h264.ts")
     video.read(path, range(looked_at))
     video.read(path, range(75))
-    with cursors.cursor_at(FileVersion.of(path), 75) as cursor:
+    with cursors.borrow_cursor(FileVersion.of(path), 75) as cursor:
         assert len(cursor.recent) == kept
 
 

@@ -117,7 +117,7 @@ def test_ctrl_c_ends_a_long_job_at_its_next_frame():
         for frame in while_wanted(range(64)):
             done.append(frame)
             began.set()
-            assert threads._DROPPED.get().wait(WAIT_S)
+            assert threads._WORKER_CLOSED.get().wait(WAIT_S)
 
     def blocks():
         yield 0
@@ -241,7 +241,7 @@ def test_a_batch_is_given_up_between_windows_and_read_again_if_it_is_wanted(monk
         read.append(start)
         if start == 2 and not began.is_set():
             began.set()
-            assert threads._DROPPED.get().wait(WAIT_S)
+            assert threads._WORKER_CLOSED.get().wait(WAIT_S)
         return start
 
     monkeypatch.setattr(Windows, "read", window)

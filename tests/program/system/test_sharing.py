@@ -10,14 +10,14 @@ from multiprocessing.reduction import ForkingPickler
 
 import pytest
 
-from medvid.system.sharing import FEWEST, SharedList, collector_paused, collector_restored
+from medvid.system.sharing import MIN_SHARED_ITEMS, SharedList, collector_paused, collector_restored
 from medvid_core.data.cases import Case, Source, Stamps
 from medvid_core.remarks import Remark
 
-PLACES = (0, 31, 32, 777, FEWEST + 4, -1, slice(30, 35))
+PLACES = (0, 31, 32, 777, MIN_SHARED_ITEMS + 4, -1, slice(30, 35))
 
 
-def cases(count=FEWEST + 5):
+def cases(count=MIN_SHARED_ITEMS + 5):
     return [
         Case(
             case_id=f"clip-{number}",
@@ -66,7 +66,7 @@ def test_another_process_reads_the_same_cases_from_shared_memory(method):
 
 def test_a_short_list_does_not_fill_the_pipe_of_a_new_process(monkeypatch):
     """Otherwise each worker would have to import PyTorch before the next one could start."""
-    own, context, sizes = cases(FEWEST - 1), multiprocessing.get_context("spawn"), []
+    own, context, sizes = cases(MIN_SHARED_ITEMS - 1), multiprocessing.get_context("spawn"), []
 
     def dump(value, file):
         file.write(pickled := ForkingPickler.dumps(value))
@@ -107,7 +107,7 @@ def test_what_a_run_leaves_behind_is_collected_before_the_next(monkeypatch):
     class Network:
         pass
 
-    monkeypatch.setattr("medvid.system.sharing._MANY_OBJECTS", -1)
+    monkeypatch.setattr("medvid.system.sharing._FREEZE_THRESHOLD", -1)
     with collector_restored():
         with collector_paused():
             network = Network()

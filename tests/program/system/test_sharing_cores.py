@@ -75,7 +75,7 @@ import time, torch
 from medvid.system import spinning
 crowded, values = False, torch.zeros(100_000)
 spinning._is_crowded = lambda *_: time.sleep(0.05) or crowded
-spinning.spin_only_when_alone()
+spinning.limit_spinning_under_load()
 for crowded in (False, True, False):
     time.sleep(0.5)
     started = time.process_time()
