@@ -92,12 +92,14 @@ class Progress(Display):
         if self._bars.disable and now - self._last_line_time > interval_s:
             self.say(line)
 
-    def start_training(self, total: int, done: int, per_epoch: int, validate_every: int) -> None:
+    def start_training(self, total_steps: int, finished_steps: int, steps_per_epoch: int, validate_every: int) -> None:
         """Show the bar of training steps."""
-        self._training_task = int(self._bars.add_task("training", total=total, completed=done, note="", left=""))
-        self._total_steps = total
+        self._training_task = int(
+            self._bars.add_task("training", total=total_steps, completed=finished_steps, note="", left="")
+        )
+        self._total_steps = total_steps
         self._start_time = time.monotonic()
-        self.time_left = TimeLeft(total, done, per_epoch, validate_every)
+        self.time_left = TimeLeft(total_steps, finished_steps, steps_per_epoch, validate_every)
 
     def time_validation(self) -> AbstractContextManager[None]:
         """Time the enclosed validation, so that the estimate of the remaining time includes future validations."""
