@@ -1,10 +1,11 @@
-"""What annotation tools export: a description that is the same for every format, and the data set made of it.
+"""Import and export of annotation formats (CVAT, COCO, Label Studio, labelme, 3D Slicer, DICOM SEG).
 
-``shapes`` and ``drawings`` describe what was drawn, and ``files`` lists the formats and finds their files. ``videos``
-gives each drawing its video in four steps: ``picture_clips`` makes clips of loose pictures, ``names`` finds the video,
-``evidence`` finds the frame that a picture shows, and ``joining`` joins all that was drawn on one video. ``dataset``
-makes an index of the result, with masks from ``outlines``, labels from ``tags``, or points from ``landmarks``. The
-other modules read and write one format each.
+Every format is read into the same representation, a `Drawing`: the annotations of one video or image. ``shapes`` and
+``drawings`` define it, and ``files`` lists the formats and finds their files. ``videos`` assigns each drawing to its
+video in four steps: ``picture_clips`` groups loose images into clips, ``names`` finds the video by name, ``evidence``
+finds the frame that an image shows by its pixels, and ``joining`` merges all drawings of one video. ``dataset`` builds
+an index of the result, with masks from ``outlines``, labels from ``tags``, or points from ``landmarks``. The other
+modules read or write one format each.
 """
 
 import lazy_loader

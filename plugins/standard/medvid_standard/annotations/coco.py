@@ -1,4 +1,4 @@
-"""COCO (cocodataset.org/#format-data): images, or videos as COCO-VID, TAO and YouTube-VIS list them.
+"""Reader of COCO (cocodataset.org/#format-data): images, or videos as COCO-VID, TAO and YouTube-VIS list them.
 
 Tools list every image, so one without annotations is unlabelled, unless it is marked as `MODEL_LABELLED`.
 """
@@ -16,8 +16,15 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.remarks import Remark
 from medvid_standard.annotations.drawings import IGNORE, Drawing
-from medvid_standard.annotations.files import AnnotationFile, checked
-from medvid_standard.annotations.json_files import Uploads, has_keys, load, number, polygon, size_in
+from medvid_standard.annotations.files import AnnotationFile, report_damage_in
+from medvid_standard.annotations.json_files import (
+    UploadNames,
+    has_keys,
+    load_json,
+    make_polygon,
+    parse_number,
+    read_size,
+)
 from medvid_standard.annotations.shapes import Box, Clicks, Geometry, Mask, Origin, Shape, Size
 from medvid_standard.annotations.skeletons import split_coco_skeletons
 
@@ -27,131 +34,156 @@ MODEL_LABELLED = "model_labelled"
 """A key of images and of the ``attributes`` of annotations: true if a model made them."""
 
 _FROM_0 = "the COCO file lists no frame 0: its frame numbers are taken to count from 0 nevertheless"
-_LEFT_OPEN = Remark(
+_AFTER_LAST_KEYFRAME = Remark(
     "note", "a track stands still after its last keyframe, where nobody drew it: those frames are unlabelled"
 )
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
     """See `medvid_standard.annotations.files.Format`."""
-    keys = (("images", "file_name", "id"), ("videos", "file_names"), ("annotations", "image_id", "category_id"))
-    return any(has_keys(head, *each) for each in keys) and not has_keys(head, "caption")
+    key_sets = (("images", "file_name", "id"), ("videos", "file_names"), ("annotations", "image_id", "category_id"))
+    return any(has_keys(head, *keys) for keys in key_sets) and not has_keys(head, "caption")
 
 
 def read(file: AnnotationFile, *, landmarks: bool = False) -> Iterator[Drawing]:
     """See `medvid_standard.annotations.files.Format`."""
-    data = load(file)
-    with checked(file):
-        data = data if "images" in data else _as_images(data)
-        data = split_coco_skeletons(data) if landmarks else data
+    data = load_json(file)
+    with report_damage_in(file):
+        if "images" not in data:
+            data = _convert_youtube_vis(data)
+        if landmarks:
+            data = split_coco_skeletons(data)
         images = {image["id"]: image for image in data["images"]}
         if len(images) < len(data["images"]):
             raise ValueError("two images have the same id")
-        entries: dict[Any, list[Entry]] = {key: [] for key in images}
+        annotations_by_image: dict[Any, list[Entry]] = {image_id: [] for image_id in images}
         for entry in data.get("annotations") or ():
             if entry["image_id"] not in images:
                 raise ValueError(f"an annotation is of the image {entry['image_id']!r}, which is not listed")
-            entries[entry["image_id"]].append(entry)
-        labels, left_open = _labels(data), _list_left_open(entries)
+            annotations_by_image[entry["image_id"]].append(entry)
+        labels = _category_names(data)
+        after_last_keyframe = _find_images_after_last_keyframe(annotations_by_image)
         videos = {video["id"]: video for video in data.get("videos") or ()}
-        uploads = Uploads(file)
-        by_label_studio = isinstance(data.get("info"), dict) and data["info"].get("contributor") == "Label Studio"
-        original = uploads.of_label_studio if by_label_studio else uploads.of_roboflow
-    subset = re.fullmatch(r"(?:instances|person_keypoints)_(.+)\.json", file.name)  # its pictures are in images/SUBSET
+        uploads = UploadNames(file)
+        is_label_studio = isinstance(data.get("info"), dict) and data["info"].get("contributor") == "Label Studio"
+        restore_name = uploads.restore_label_studio_name if is_label_studio else uploads.restore_roboflow_name
+    subset = re.fullmatch(r"(?:instances|person_keypoints)_(.+)\.json", file.name)  # its images are in images/SUBSET
     base = Drawing(file=str(file), task=subset[1] if subset else "", classes=tuple(dict.fromkeys(labels.values())))
-    of_videos: dict[Any, list[tuple[int, Drawing]]] = {}
-    for key, image in images.items():
-        with checked(file, f"the frame {image.get('file_name', key)}"):
-            size = size_in(file, image, "height", "width") or _find_size_of_masks(file, entries[key])
-            shapes = tuple(shape for entry in entries[key] for shape in _shapes(entry, labels, size))
-            by_model = bool(image.get(MODEL_LABELLED)) and not shapes
-            one = replace(base, size=size, frames={0: shapes} if shapes or by_model else {})
-            one = replace(one, empty_by_model=frozenset([0] if by_model else []))
-            if key in left_open:
-                one = replace(one, frames={}, notes=(_LEFT_OPEN,))
-            frame = image.get("frame_index", image.get("frame_id"))
-            if frame is not None and _name(videos.get(image.get("video_id"), {})):
-                one = replace(one, image=image.get("file_name", "").replace("\\", "/"))
-                of_videos.setdefault(image["video_id"], []).append((round(number(frame)), one))
-            elif one.frames or "file_name" in image:  # the numbers of all images show from where they count
-                yield replace(one, image=original(image["file_name"].replace("\\", "/")))
-    for key, frames in of_videos.items():
-        with checked(file, f"the video {_name(videos[key])}"):
-            length = videos[key].get("length")
-            video = replace(
-                base, task="", video=_name(videos[key]), length=None if length is None else round(number(length))
+
+    frames_by_video: dict[Any, list[tuple[int, Drawing]]] = {}
+    for image_id, image in images.items():
+        with report_damage_in(file, f"the frame {image.get('file_name', image_id)}"):
+            entries = annotations_by_image[image_id]
+            size = read_size(file, image, "height", "width") or _find_size_of_masks(file, entries)
+            shapes = tuple(shape for entry in entries for shape in _read_shapes(entry, labels, size))
+            is_predicted_empty = bool(image.get(MODEL_LABELLED)) and not shapes
+            drawing = replace(
+                base,
+                size=size,
+                frames={0: shapes} if shapes or is_predicted_empty else {},
+                empty_by_model=frozenset([0] if is_predicted_empty else []),
             )
-        yield replace(video, fit=functools.partial(_on_video, video, frames))
+            if image_id in after_last_keyframe:
+                drawing = replace(drawing, frames={}, notes=(_AFTER_LAST_KEYFRAME,))
+            frame = image.get("frame_index", image.get("frame_id"))
+            if frame is not None and _video_name(videos.get(image.get("video_id"), {})):
+                drawing = replace(drawing, image=image.get("file_name", "").replace("\\", "/"))
+                frames_by_video.setdefault(image["video_id"], []).append((round(parse_number(frame)), drawing))
+            elif drawing.frames or "file_name" in image:  # unannotated images reveal whether numbers start at 0 or 1
+                yield replace(drawing, image=restore_name(image["file_name"].replace("\\", "/")))
+
+    for video_id, frames in frames_by_video.items():
+        video_name = _video_name(videos[video_id])
+        with report_damage_in(file, f"the video {video_name}"):
+            length = videos[video_id].get("length")
+            video = replace(
+                base, task="", video=video_name, length=None if length is None else round(parse_number(length))
+            )
+        yield replace(video, fit=functools.partial(_fit_to_video, video, frames))
 
 
 def _find_size_of_masks(file: AnnotationFile, entries: Sequence[Entry]) -> Size | None:
-    sizes = (each["segmentation"]["size"] for each in entries if isinstance(each.get("segmentation"), dict))
-    return size_in(file, dict(zip("hw", next(sizes, ()), strict=False)), "h", "w")
+    sizes = (entry["segmentation"]["size"] for entry in entries if isinstance(entry.get("segmentation"), dict))
+    return read_size(file, dict(zip("hw", next(sizes, ()), strict=False)), "h", "w")
 
 
-def _list_left_open(entries: Mapping[Any, Sequence[Entry]]) -> set[Any]:
-    """Return the images that have no keyframe, and on which CVAT has repeated the last outline of a track."""
-    frozen: dict[Any, list[Any]] = {}
-    last: dict[Any, Any] = {}
-    drawn_on = set()
-    for key, own in entries.items():
-        for entry in own:
-            about = entry["attributes"] if isinstance(entry.get("attributes"), dict) else {}
-            track, outline = (entry.get("category_id"), about.get("track_id")), entry.get("segmentation")
-            if about.get("keyframe") is not False:
-                drawn_on.add(key)
-                last[track], frozen[track] = outline, []
-            elif outline and outline == last.get(track):
-                frozen[track].append(key)
-    return {key for keys in frozen.values() for key in keys} - drawn_on
+def _find_images_after_last_keyframe(entries: Mapping[Any, Sequence[Entry]]) -> set[Any]:
+    """Return the ids of images without a keyframe, on which CVAT has only repeated the last outline of a track."""
+    repeats_by_track: dict[Any, list[Any]] = {}
+    last_outline_by_track: dict[Any, Any] = {}
+    keyframe_images = set()
+    for image_id, image_entries in entries.items():
+        for entry in image_entries:
+            attributes = entry["attributes"] if isinstance(entry.get("attributes"), dict) else {}
+            track = (entry.get("category_id"), attributes.get("track_id"))
+            outline = entry.get("segmentation")
+            if attributes.get("keyframe") is not False:
+                keyframe_images.add(image_id)
+                last_outline_by_track[track] = outline
+                repeats_by_track[track] = []
+            elif outline and outline == last_outline_by_track.get(track):
+                repeats_by_track[track].append(image_id)
+    return {image_id for image_ids in repeats_by_track.values() for image_id in image_ids} - keyframe_images
 
 
-def _name(video: Entry) -> str:
+def _video_name(video: Entry) -> str:
     return str(video.get("file_name") or video.get("name") or "").replace("\\", "/")
 
 
-def _labels(data: Entry) -> dict[Any, str]:
-    """Return the name of each category, without the unused parent of all that Roboflow lists."""
+def _category_names(data: Entry) -> dict[Any, str]:
+    """Return the name of each category by id, without the unused supercategory that Roboflow lists as a category."""
     categories = data.get("categories") or ()
-    used = {entry.get("category_id") for entry in data.get("annotations") or ()}
-    parents = {each.get("supercategory") for each in categories if each.get("supercategory") != each["name"]}
-    return {each["id"]: str(each["name"]) for each in categories if each["id"] in used or each["name"] not in parents}
+    used_ids = {entry.get("category_id") for entry in data.get("annotations") or ()}
+    parents = {
+        category.get("supercategory") for category in categories if category.get("supercategory") != category["name"]
+    }
+    return {
+        category["id"]: str(category["name"])
+        for category in categories
+        if category["id"] in used_ids or category["name"] not in parents
+    }
 
 
-def _as_images(data: Entry) -> Entry:
-    """Return YouTube-VIS, whose annotations have a mask for each frame of a video, with one for each image."""
+def _convert_youtube_vis(data: Entry) -> Entry:
+    """Convert YouTube-VIS, where an annotation lists a mask for each frame, to COCO with one annotation per image."""
     images = [
         {"id": (video["id"], frame), "file_name": name, "height": video.get("height"), "width": video.get("width")}
         for video in data["videos"]
         for frame, name in enumerate(video["file_names"])
     ]
-    annotations = [
-        {**entry, "image_id": (entry["video_id"], frame), "track_id": entry.get("id"), key: each}
-        for entry in data.get("annotations") or ()
-        for key, many in [("segmentation", "segmentations") if entry.get("segmentations") else ("bbox", "bboxes")]
-        for frame, each in enumerate(entry[many])
-        if each
-    ]
+    annotations = []
+    for entry in data.get("annotations") or ():
+        key, list_key = ("segmentation", "segmentations") if entry.get("segmentations") else ("bbox", "bboxes")
+        for frame, geometry in enumerate(entry[list_key]):
+            if geometry:
+                image_id = (entry["video_id"], frame)
+                annotations.append({**entry, "image_id": image_id, "track_id": entry.get("id"), key: geometry})
     return {"images": images, "annotations": annotations, "categories": data["categories"]}
 
 
-def _on_video(video: Drawing, images: Sequence[tuple[int, Drawing]], case: Case) -> Drawing:
-    """Number the images of a video: by their names if they are its files, else by the numbers that they are given."""
+def _fit_to_video(video: Drawing, images: Sequence[tuple[int, Drawing]], case: Case) -> Drawing:
+    """Map a video's images to its frames: by file name if they are its frame files, else by their frame numbers."""
     source = case.streams["video"]
     numbers = [frame for frame, _ in images]
     notes = tuple(dict.fromkeys(note for _, image in images for note in image.notes))
-    files = {Path(path).stem: frame for frame, path in enumerate(source.paths)} if source.reader == "frames" else {}
+    frame_by_name = (
+        {Path(path).stem: frame for frame, path in enumerate(source.paths)} if source.reader == "frames" else {}
+    )
     names = [PurePosixPath(image.image).stem for _, image in images]
-    if all(name in files for name in names):
-        numbers = [files[name] for name in names]
+    if all(name in frame_by_name for name in names):
+        numbers = [frame_by_name[name] for name in names]
     elif min(numbers) > 0 and max(numbers) == case.frames:
         numbers = [frame - 1 for frame in numbers]
     elif min(numbers) > 0:
         notes += (_FROM_0,)
-    size, frames, empty = images[0][1].size, dict[int, tuple[Shape, ...]](), set()
+    size = images[0][1].size
+    frames: dict[int, tuple[Shape, ...]] = {}
+    empty = set()
     for frame, (_, image) in zip(numbers, images, strict=True):
-        if (image.size and size and image.size != size) or (image.frames and frame in frames):
-            fault = "two entries" if image.frames and frame in frames else "another size than the others"
+        is_duplicate = image.frames and frame in frames
+        has_other_size = image.size and size and image.size != size
+        if is_duplicate or has_other_size:
+            fault = "two entries" if is_duplicate else "another size than the others"
             raise DataError(f"In {video.file}, frame {frame} of {video.video} has {fault}. Export it again.")
         if image.frames:
             frames[frame] = image.frames[0]
@@ -160,45 +192,50 @@ def _on_video(video: Drawing, images: Sequence[tuple[int, Drawing]], case: Case)
     return replace(video, size=size, frames=frames, empty_by_model=frozenset(empty), notes=notes)
 
 
-def _shapes(entry: Entry, labels: Mapping[Any, str], size: Size | None) -> Iterator[Shape]:
+def _read_shapes(entry: Entry, labels: Mapping[Any, str], size: Size | None) -> Iterator[Shape]:
     if "caption" in entry:
         return
     if entry["category_id"] not in labels:
         raise ValueError(f"an annotation is of the category {entry['category_id']!r}, which is not listed")
-    more = {**entry, **(entry["attributes"] if isinstance(entry.get("attributes"), dict) else {})}
-    track = more.get("track_id", more.get("instance_id"))
-    origin: Origin = "interpolated" if more.get("keyframe") is False else "drawn"
-    if more.get(MODEL_LABELLED) in (True, "true"):
+    fields = {**entry, **(entry["attributes"] if isinstance(entry.get("attributes"), dict) else {})}
+    track = fields.get("track_id", fields.get("instance_id"))
+    origin: Origin = "interpolated" if fields.get("keyframe") is False else "drawn"
+    if fields.get(MODEL_LABELLED) in (True, "true"):
         origin = "model"
-    order = round(number(more.get("z_order") or 0))
+    order = round(parse_number(fields.get("z_order") or 0))
     label = IGNORE if entry.get("ignore") in (1, "1") else labels[entry["category_id"]]
-    for geometry in _geometries(entry, size):
+    for geometry in _read_geometries(entry, size):
         yield Shape(label, geometry, track="" if track is None else str(track), origin=origin, order=order)
 
 
-def _geometries(entry: Entry, size: Size | None) -> Iterator[Geometry]:
+def _read_geometries(entry: Entry, size: Size | None) -> Iterator[Geometry]:
     """Yield the outlines of an object; without any, its keypoints, or else its box."""
-    drawn, marks = entry.get("segmentation") or [], entry.get("keypoints") or []
-    if isinstance(drawn, dict):
-        yield _mask(drawn, size)
-    elif any(drawn):
-        parts = [part for part in (drawn if isinstance(drawn[0], list) else [drawn]) if part]
-        if any(len(part) % 2 for part in parts):
+    segmentation = entry.get("segmentation") or []
+    keypoints = entry.get("keypoints") or []  # x, y, visibility, x, y, visibility, ...
+    if isinstance(segmentation, dict):
+        yield _decode_rle(segmentation, size)
+    elif any(segmentation):
+        polygons = segmentation if isinstance(segmentation[0], list) else [segmentation]
+        polygons = [coordinates for coordinates in polygons if coordinates]
+        if any(len(coordinates) % 2 for coordinates in polygons):
             raise ValueError("a polygon has an odd number of coordinates")
-        # converters of masks leave specks of one or two points beside the outline
-        for part in [part for part in parts if len(part) >= 6] or parts:
-            yield polygon([(number(x), number(y)) for x, y in zip(part[::2], part[1::2], strict=True)])
-    elif any(marks[2::3]):
-        points = zip(marks[::3], marks[1::3], marks[2::3], strict=True)
-        yield Clicks(tuple((number(x), number(y)) for x, y, visible in points if visible))
+        # Converters of masks leave specks of one or two points beside the outline.
+        proper_polygons = [coordinates for coordinates in polygons if len(coordinates) >= 6]
+        for coordinates in proper_polygons or polygons:
+            yield make_polygon(
+                [(parse_number(x), parse_number(y)) for x, y in zip(coordinates[::2], coordinates[1::2], strict=True)]
+            )
+    elif any(keypoints[2::3]):
+        points = zip(keypoints[::3], keypoints[1::3], keypoints[2::3], strict=True)
+        yield Clicks(tuple((parse_number(x), parse_number(y)) for x, y, visible in points if visible))
     else:
-        left, top, width, height = map(number, entry["bbox"])
-        turned = entry["attributes"].get("rotation") if isinstance(entry.get("attributes"), dict) else 0
-        yield Box(left, top, left + width, top + height, number(turned or 0))
+        left, top, width, height = map(parse_number, entry["bbox"])
+        rotation = entry["attributes"].get("rotation") if isinstance(entry.get("attributes"), dict) else 0
+        yield Box(left, top, left + width, top + height, parse_number(rotation or 0))
 
 
-def _mask(rle: Entry, size: Size | None) -> Mask:
-    """Return the runs of a mask, which go down the columns."""
+def _decode_rle(rle: Entry, size: Size | None) -> Mask:
+    """Decode a mask in COCO's run-length encoding (RLE), which is in column-major order."""
     height, width = rle["size"]
     if size is None:
         raise KeyError("height")
@@ -211,10 +248,10 @@ def _mask(rle: Entry, size: Size | None) -> Mask:
 
 
 def unpack_runs(text: str) -> list[int]:
-    """Unpack compressed runs. pycocotools does not check them: where they are too short, it returns stale memory.
+    """Decode the counts of a compressed RLE. pycocotools returns uninitialised memory if they are too short.
 
-    A character holds five bits, the lowest first, and one that says whether more follow. From the fourth run on, the
-    number is the difference to the run before the last.
+    A character holds five bits, the lowest first, and a continuation bit. From the fourth run on, the number is the
+    difference to the run before the last.
     """
     counts: list[int] = []
     value = shift = 0
@@ -222,9 +259,11 @@ def unpack_runs(text: str) -> list[int]:
         bits = code - 48
         if not 0 <= bits < 64 or shift > 60:
             raise ValueError("the runs of a mask are not in COCO's encoding")
-        value, shift = value | (bits & 31) << shift, shift + 5
+        value |= (bits & 31) << shift
+        shift += 5
         if not bits & 32:
-            value -= (1 << shift) if bits & 16 else 0
+            if bits & 16:  # the sign bit
+                value -= 1 << shift
             counts.append(value + (counts[-2] if len(counts) > 2 else 0))
             value = shift = 0
     if shift:

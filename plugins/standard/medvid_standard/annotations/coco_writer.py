@@ -1,4 +1,4 @@
-"""``predict --format coco``: a COCO file for each video, with a mask in runs for each class on each frame."""
+"""``predict --format coco``: a COCO file for each video, with a run-length encoded mask per class and frame."""
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,14 +17,16 @@ from medvid_core.data.readers import image_size
 from medvid_standard.annotations.coco import MODEL_LABELLED
 from medvid_standard.annotations.writing import image_name, mask_classes, write_frames
 
-FILE, FRAMES = "coco.json", "coco-frames.zip"
+FILE = "coco.json"
+FRAMES = "coco-frames.zip"
 
 
 class CocoWriter:
     """A `medvid.prediction.results.Writer`. ConfigError: the model predicts no masks of the recorded frames."""
 
     def __init__(self, request: Request) -> None:
-        self.request, self.classes = request, mask_classes(request, "coco")
+        self.request = request
+        self.classes = mask_classes(request, "coco")
 
     def write(self, predicted: Predicted) -> None:
         """Write the masks of a case and, if annotation tools cannot open its video, its frames."""
@@ -32,7 +34,7 @@ class CocoWriter:
         write_frames(predicted.folder / FRAMES, predicted.case)
 
     def finish(self) -> None:
-        """Say where the files are."""
+        """Report where the files are."""
         self.request.progress.say(f"coco     {FILE} in the folder of each video")
 
 
@@ -47,32 +49,32 @@ def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequenc
     """
     height, width = image_size(case.streams["video"])
     size = {"height": height, "width": width}
-    ending = ".png" if case.streams["video"].reader == "video" else ""
-    of_all = {"video_id": 1, **size, MODEL_LABELLED: True}
-    lists: dict[str, Iterable[dict[str, Any]]] = {
+    suffix = ".png" if case.streams["video"].reader == "video" else ""
+    image_fields = {"video_id": 1, **size, MODEL_LABELLED: True}
+    sections: dict[str, Iterable[dict[str, Any]]] = {
         "licenses": (),
-        "categories": ({"id": n, "name": name, "supercategory": ""} for n, name in foreground(classes).items()),
+        "categories": ({"id": index, "name": name, "supercategory": ""} for index, name in foreground(classes).items()),
         "videos": [{"id": 1, "name": case.case_id, "length": case.frames, **size}],
         "images": (
-            {"id": frame + 1, "file_name": image_name(case, frame) + ending, "frame_id": frame, **of_all}
+            {"id": frame + 1, "file_name": image_name(case, frame) + suffix, "frame_id": frame, **image_fields}
             for frame in range(case.frames)
         ),
-        "annotations": ({"id": n, **each} for n, each in enumerate(_annotations(masks, classes), 1)),
+        "annotations": ({"id": n, **annotation} for n, annotation in enumerate(_encode_masks(masks, classes), 1)),
     }
     with path.open("w", encoding="ascii", newline="\n") as file:
         file.write('{"info": {"description": "Model-labelled masks, predicted with medvid"}')
-        for key, entries in lists.items():
+        for key, entries in sections.items():
             file.write(f',\n"{key}": [')
-            file.writelines(f"{',' if place else ''}\n{json.dumps(entry)}" for place, entry in enumerate(entries))
+            file.writelines(f"{',' if index else ''}\n{json.dumps(entry)}" for index, entry in enumerate(entries))
             file.write("]")
         file.write("}\n")
 
 
-def _annotations(masks: Iterable[Array], classes: Sequence[str]) -> Iterator[dict[str, Any]]:
+def _encode_masks(masks: Iterable[Array], classes: Sequence[str]) -> Iterator[dict[str, Any]]:
     for frame, mask in enumerate(masks):
         for value in foreground(classes):
-            if (inside := mask == value).any():
-                runs = rle.encode(np.asfortranarray(inside, np.uint8))
+            if (class_mask := mask == value).any():
+                runs = rle.encode(np.asfortranarray(class_mask, np.uint8))
                 yield {
                     "image_id": frame + 1,
                     "category_id": value,

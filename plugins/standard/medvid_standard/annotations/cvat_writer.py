@@ -21,7 +21,9 @@ from medvid_standard.annotations.cvat_xml import MODEL_GROUP, NO_OBJECT, mask_at
 from medvid_standard.annotations.shapes import Mask
 from medvid_standard.annotations.writing import image_name, mask_classes, write_frames
 
-FILE, FRAMES, LABELS = "cvat.xml", "cvat-frames.zip", "_cvat-labels.json"
+FILE = "cvat.xml"
+FRAMES = "cvat-frames.zip"
+LABELS = "_cvat-labels.json"
 
 _BY_MODEL = {"source": "auto", "group_id": MODEL_GROUP}
 _NOT_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
@@ -35,7 +37,8 @@ class CvatWriter:
     """
 
     def __init__(self, request: Request) -> None:
-        self.request, self.classes = request, mask_classes(request, "cvat")
+        self.request = request
+        self.classes = mask_classes(request, "cvat")
 
     def write(self, predicted: Predicted) -> None:
         """Write the masks of a case and, if CVAT cannot open its video, its frames."""
@@ -44,7 +47,7 @@ class CvatWriter:
 
     def finish(self) -> None:
         """Write the labels, as CVAT's editor of raw labels takes them."""
-        labels: list[dict[str, object]] = [{**label, "attributes": []} for label in _labels(self.classes)]
+        labels: list[dict[str, object]] = [{**label, "attributes": []} for label in _label_definitions(self.classes)]
         write_text(self.request.out / LABELS, json.dumps(labels, indent=2) + "\n")
         self.request.progress.say(
             f"cvat     give the task of each video the labels in {self.request.out / LABELS}, and upload its {FILE} as "
@@ -52,10 +55,12 @@ class CvatWriter:
         )
 
 
-def _labels(classes: Sequence[str]) -> list[dict[str, str]]:
+def _label_definitions(classes: Sequence[str]) -> list[dict[str, str]]:
     colours = palette(len(classes))
-    found = [{"name": name, "color": to_hex(colours[n]), "type": "any"} for n, name in foreground(classes).items()]
-    return [*found, {"name": NO_OBJECT, "color": "#808080", "type": "tag"}]
+    class_labels = [
+        {"name": name, "color": to_hex(colours[index]), "type": "any"} for index, name in foreground(classes).items()
+    ]
+    return [*class_labels, {"name": NO_OBJECT, "color": "#808080", "type": "tag"}]
 
 
 def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequence[str]) -> None:
@@ -71,40 +76,48 @@ def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequenc
     size = {"width": str(width), "height": str(height)}
     with path.open("w", encoding="utf-8", newline="\n") as file:
         file.write('<?xml version="1.0" encoding="utf-8"?>\n<annotations>\n  <version>1.1</version>\n')
-        file.write(_text(_meta(case, size, classes)))
+        file.write(_serialise(_build_meta(case, size, classes)))
         for frame, mask in enumerate(masks):
             image = Element("image", {"id": str(frame), "name": image_name(case, frame), **size})
             for value, label in foreground(classes).items():
-                if (found := Mask.of(mask == value)).runs:
-                    about = {"label": label, **_BY_MODEL, "occluded": "0", **mask_attributes(found), "z_order": "0"}
-                    SubElement(image, "mask", about)
+                if (class_mask := Mask.of(mask == value)).runs:
+                    attributes = {
+                        "label": label,
+                        **_BY_MODEL,
+                        "occluded": "0",
+                        **mask_attributes(class_mask),
+                        "z_order": "0",
+                    }
+                    SubElement(image, "mask", attributes)
             if not len(image):
                 SubElement(image, "tag", {"label": NO_OBJECT, **_BY_MODEL})
-            file.write(_text(image))
+            file.write(_serialise(image))
         file.write("</annotations>\n")
 
 
-def _meta(case: Case, size: dict[str, str], classes: Sequence[str]) -> Element:
+def _build_meta(case: Case, size: dict[str, str], classes: Sequence[str]) -> Element:
     """Return the description of the task. CVAT ignores it; medvid finds the video by it."""
     source = case.streams["video"]
     meta = Element("meta")
     mode = "interpolation" if source.reader == "video" else "annotation"
-    about = {"name": case.case_id, "size": case.frames, "mode": mode, "start_frame": 0, "stop_frame": case.frames - 1}
-    task = _add(meta, "task", about | ({"source": Path(source.paths[0]).name} if source.reader == "video" else {}))
+    fields = {"name": case.case_id, "size": case.frames, "mode": mode, "start_frame": 0, "stop_frame": case.frames - 1}
+    if source.reader == "video":
+        fields["source"] = Path(source.paths[0]).name
+    task = _add_element(meta, "task", fields)
     labels = SubElement(task, "labels")
-    for label in _labels(classes):
-        _add(labels, "label", label)
-    _add(task, "original_size", size)
+    for label in _label_definitions(classes):
+        _add_element(labels, "label", label)
+    _add_element(task, "original_size", size)
     return meta
 
 
-def _add(parent: Element, tag: str, children: Mapping[str, object]) -> Element:
+def _add_element(parent: Element, tag: str, children: Mapping[str, object]) -> Element:
     element = SubElement(parent, tag)
     for name, value in children.items():
         SubElement(element, name).text = str(value)
     return element
 
 
-def _text(element: Element) -> str:
+def _serialise(element: Element) -> str:
     indent(element, level=1)
     return "  " + _NOT_XML.sub("\ufffd", tostring(element, encoding="unicode")) + "\n"

@@ -1,4 +1,4 @@
-"""The elements of a CVAT file: reading them safely, and the shapes that they describe."""
+"""Parse the XML of a CVAT file safely and incrementally, and convert its elements to shapes."""
 
 import math
 from collections.abc import Iterator
@@ -18,45 +18,47 @@ MODEL_GROUP = "1000001"
 NO_OBJECT = "no-object"
 """The label of the tag for a frame without any object."""
 
-_FARTHEST = 1e7
+_MAX_COORDINATE = 1e7
 
 
-def top_elements(file: AnnotationFile) -> Iterator[Element]:
+def iter_top_elements(file: AnnotationFile) -> Iterator[Element]:
     """Yield the children of the root one by one, without keeping them.
 
     Raises:
         DataError: if the XML is damaged, or has a DTD, whose entities could expand without bound or name other files.
     """
-    builder, parser = TreeBuilder(), expat.ParserCreate()
-    opened: list[Element] = []
-    finished: list[Element] = []
+    builder = TreeBuilder()
+    parser = expat.ParserCreate()
+    open_elements: list[Element] = []
+    closed_elements: list[Element] = []
 
-    def end(tag: str) -> None:
+    def close_element(tag: str) -> None:
         builder.end(tag)
-        element = opened.pop()
-        if len(opened) == 1:
-            opened[0].remove(element)
-            finished.append(element)
+        element = open_elements.pop()
+        if len(open_elements) == 1:
+            open_elements[0].remove(element)
+            closed_elements.append(element)
 
-    def refuse(*_: object) -> NoReturn:
+    def reject_doctype(*_: object) -> NoReturn:
         raise DataError(f"{file} has a DOCTYPE, which CVAT never writes. Export it again, or remove the declaration.")
 
-    parser.StartElementHandler = lambda tag, attributes: opened.append(builder.start(tag, attributes))
-    parser.EndElementHandler, parser.CharacterDataHandler, parser.StartDoctypeDeclHandler = end, builder.data, refuse
-    last = ""
+    parser.StartElementHandler = lambda tag, attributes: open_elements.append(builder.start(tag, attributes))
+    parser.EndElementHandler = close_element
+    parser.CharacterDataHandler = builder.data
+    parser.StartDoctypeDeclHandler = reject_doctype
+    last_frame = ""
     with file.open() as stream:
         while True:
             block = stream.read(1 << 20)
             try:
                 parser.Parse(block, not block)
             except (expat.ExpatError, LookupError, ValueError) as error:  # the latter two for encodings
-                near = next(filter(None, map(_frame_of, reversed([*finished, *opened]))), last)
-                raise DataError(
-                    f"{file} is damaged{near and f' near frame {near}'}: {error}. Export it again."
-                ) from error
-            last = next(filter(None, map(_frame_of, reversed(finished))), last)
-            yield from finished
-            finished.clear()
+                frame = next(filter(None, map(_frame_of, reversed([*closed_elements, *open_elements]))), last_frame)
+                location = f" near frame {frame}" if frame else ""
+                raise DataError(f"{file} is damaged{location}: {error}. Export it again.") from error
+            last_frame = next(filter(None, map(_frame_of, reversed(closed_elements))), last_frame)
+            yield from closed_elements
+            closed_elements.clear()
             if not block:
                 return
 
@@ -80,39 +82,42 @@ def geometry_of(element: Element) -> Geometry | None:
     Raises:
         KeyError: if it lacks an attribute. ValueError: if an attribute makes no sense.
     """
-    degrees = _number(element.get("rotation", "0"))
+    degrees = _parse_coordinate(element.get("rotation", "0"))
     if element.tag == "box":
-        left, top, right, bottom = (_number(element.attrib[name]) for name in ("xtl", "ytl", "xbr", "ybr"))
+        left, top, right, bottom = (_parse_coordinate(element.attrib[name]) for name in ("xtl", "ytl", "xbr", "ybr"))
         return Box(min(left, right), min(top, bottom), max(left, right), max(top, bottom), degrees)
     if element.tag == "ellipse":
-        x, y, radius_x, radius_y = (_number(element.attrib[name]) for name in ("cx", "cy", "rx", "ry"))
+        x, y, radius_x, radius_y = (_parse_coordinate(element.attrib[name]) for name in ("cx", "cy", "rx", "ry"))
         return Ellipse(x, y, abs(radius_x), abs(radius_y), degrees)
     if element.tag == "polygon":
-        if len(points := _points(element)) < 3:
+        if len(points := _parse_points(element)) < 3:
             raise ValueError(f"it has {len(points)} points, and needs three")
         return Polygon(points)
     if element.tag == "points":
-        negative = element.findtext("attribute[@name='negative']", "").strip().lower() == "true"
-        return Clicks(outside=_points(element)) if negative else Clicks(_points(element))
-    return _mask(element) if element.tag == "mask" else None
+        is_negative = element.findtext("attribute[@name='negative']", "").strip().lower() == "true"
+        return Clicks(outside=_parse_points(element)) if is_negative else Clicks(_parse_points(element))
+    return _parse_mask(element) if element.tag == "mask" else None
 
 
-def _number(text: str) -> float:
-    if not math.isfinite(number := float(text)) or abs(number) > _FARTHEST:
+def _parse_coordinate(text: str) -> float:
+    if not math.isfinite(number := float(text)) or abs(number) > _MAX_COORDINATE:
         raise ValueError(f"{text[:20]} is no position in a picture")
     return number
 
 
-def _points(element: Element) -> tuple[Point, ...]:
+def _parse_points(element: Element) -> tuple[Point, ...]:
     pairs = [pair.partition(",") for pair in element.attrib["points"].split(";")]
-    return tuple((_number(x), _number(y)) for x, _, y in pairs)
+    return tuple((_parse_coordinate(x), _parse_coordinate(y)) for x, _, y in pairs)
 
 
-def _mask(element: Element) -> Mask:
-    top, left, height, width = (int(_number(element.attrib[name])) for name in ("top", "left", "height", "width"))
+def _parse_mask(element: Element) -> Mask:
+    top, left, height, width = (
+        int(_parse_coordinate(element.attrib[name])) for name in ("top", "left", "height", "width")
+    )
     runs = [int(run) for run in element.attrib["rle"].split(",")]
     if sum(runs) == (height + 1) * (width + 1):  # until March 2023, CVAT wrote both one too small
-        height, width = height + 1, width + 1
+        height += 1
+        width += 1
     if min(height, width, *runs) < 0 or sum(runs) != height * width or height * width > limits.FRAME_PIXELS:
         raise ValueError(f"its runs cover {sum(runs)} pixels, and its rectangle has {width} x {height}")
     return Mask(top, left, height, width, np.array(runs, "<u4").tobytes())

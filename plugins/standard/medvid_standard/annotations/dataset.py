@@ -1,6 +1,6 @@
 """The data set ``annotations``: videos, and the files that an annotation tool has exported for them.
 
-Outlines become masks, tags become labels, and single points become landmarks. Frames that nobody drew on are
+Outlines become masks, tags become labels, and single points become landmarks. Frames without annotations are
 unlabelled. A table ``cases.csv`` may name the patient of each video; DICOM files name theirs.
 """
 
@@ -18,7 +18,7 @@ from medvid_core.specs import OutputSpec
 from medvid_standard.annotations import outlines
 from medvid_standard.annotations.config import MASK_SETTINGS, TAG_SETTINGS, AnnotationsConfig
 from medvid_standard.annotations.drawings import BACKGROUND
-from medvid_standard.annotations.files import candidates
+from medvid_standard.annotations.files import iter_candidate_files
 from medvid_standard.annotations.landmarks import WHAT_LANDMARKS_ARE, add_landmarks, name_landmarks
 from medvid_standard.annotations.tags import add_labels
 from medvid_standard.annotations.videos import (
@@ -39,9 +39,9 @@ from medvid_standard.datasets.unused_settings import describe_unused
 
 LAYOUT = "videos or folders of frames, and the files that an annotation tool has exported for them"
 
-_MOST_OPENED = 1000
-"""Files that `can_read` looks into, since it is asked about every folder: those of the upper folders."""
-_NOT_DRAWN = "no frame was drawn on"
+_MAX_FILES_TO_PROBE = 1000
+"""How many files `can_read` opens, upper folders first. It is limited because it is called for every data folder."""
+_NOT_ANNOTATED = "no frame was drawn on"
 _NO_SPLITS = "the folders train, valid and test are no splits, since a video or patient lies in two of them or in none"
 _NOT_TRACKED = (
     "frames with an interpolated outline count as showing no class that is drawn only on other frames ({}): if it is "
@@ -55,12 +55,12 @@ def can_read(root: Path) -> bool:
         return _has_annotations(root)
     if not root.is_dir() or manifests_in(root) or not _has_annotations(root):
         return False
-    may_be_either = (root / "healthy").is_dir() and not NewData.get_current()  # then the user must say which
-    return may_be_either or not class_folders.can_read(root)
+    is_ambiguous = (root / "healthy").is_dir() and not NewData.get_current()  # then the user must choose the layout
+    return is_ambiguous or not class_folders.can_read(root)
 
 
-def _has_annotations(place: Path) -> bool:
-    for path in [place] if place.is_file() else itertools.islice(candidates(place), _MOST_OPENED):
+def _has_annotations(root: Path) -> bool:
+    for path in [root] if root.is_file() else itertools.islice(iter_candidate_files(root), _MAX_FILES_TO_PROBE):
         with suppress(DataError):
             if holds_annotations(path):
                 return True
@@ -71,25 +71,27 @@ def can_read_class_folders(root: Path) -> bool:
     """Whether this has the layout ``class-folders``. To test a classifier, one class or one clip of each will do."""
     if class_folders.can_read(root):
         return True
-    new = NewData.get_current()
-    is_classifier = bool(new and new.outputs and not new.list_classes("segmentation"))
+    new_data = NewData.get_current()
+    is_classifier = bool(new_data and new_data.outputs and not new_data.list_classes("segmentation"))
     return is_classifier and any(class_folders.count_clips(root)) and not _has_annotations(root)
 
 
 def index_class_folders(root: Path | None, config: class_folders.ClassFoldersConfig) -> Index:
-    """Return the index of the layout ``class-folders``, and point to annotation files: its folders may be patients."""
-    found = class_folders.index(root, config)
+    """Index the layout ``class-folders``, with a note if there are annotation files: the folders may be patients."""
+    class_index = class_folders.index(root, config)
+    if not root or not _has_annotations(root):
+        return class_index
     text = "the folders are taken for classes; to learn from the annotation files, set dataset=annotations"
-    return replace(found, notes=(*found.notes, Remark("finding", text))) if root and _has_annotations(root) else found
+    return replace(class_index, notes=(*class_index.notes, Remark("finding", text)))
 
 
 def unlabelled(root: Path | None, config: AnnotationsConfig) -> Index:
     """List every video, without reading annotations. DataError: there is none."""
     root = _require_root(root)
-    found = list_videos(root, config.stills)
-    listing = Listing(root, LAYOUT, dict(found.skipped))
-    cases = listing.divide(_assign_patients(found.cases, listing))
-    return replace(found, cases=tuple(cases), skipped=listing.skipped)
+    video_index = list_videos(root, config.stills)
+    listing = Listing(root, LAYOUT, dict(video_index.skipped))
+    cases = listing.divide(_assign_patients(video_index.cases, listing))
+    return replace(video_index, cases=tuple(cases), skipped=listing.skipped)
 
 
 def index(root: Path | None, config: AnnotationsConfig) -> Index:
@@ -100,13 +102,13 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
         ConfigError: if a setting does not fit the files.
     """
     root = _require_root(root)
-    if new := NewData.get_current():
-        config = _inherit_settings(root, config, new)
+    if new_data := NewData.get_current():
+        config = _inherit_settings(root, config, new_data)
     if config.mask_empty not in ("", "absent", "unlabelled", "unlabeled"):
         raise ConfigError(f"dataset.mask_empty={config.mask_empty} must be absent or unlabelled.")
-    wants_landmarks = config.landmarks or (new and new.list_classes("points"))
-    if wants_landmarks and (found := _index_landmarks(root, config, is_asked_for=True)):
-        return found
+    wants_landmarks = config.landmarks or (new_data and new_data.list_classes("points"))
+    if wants_landmarks and (landmark_index := _index_landmarks(root, config, is_requested=True)):
+        return landmark_index
 
     listing = _start_listing(root)
     videos = read_annotated_videos(listing, config)
@@ -114,25 +116,25 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
     has_frames_marked_empty = any(not shapes for video in videos for shapes in video.drawing.frames.values())
     has_masks = has_outlines or has_frames_marked_empty
     try:
-        videos, of_tags = add_labels(videos, config, listing.notes)
+        videos, tag_outputs = add_labels(videos, config, listing.notes)
     except DataError as error:
         wants_tags = config.tags or config.labels or config.untagged
         if wants_tags or not has_masks:
             raise
-        of_tags = []
+        tag_outputs = []
         listing.notes.append(Remark("finding", f"the tags are left out. {str(error).rstrip('.')}"))
-    may_be_landmarks = not (has_outlines or of_tags or config.classes or (new and new.outputs))
-    if may_be_landmarks and (found := _index_landmarks(root, config, is_asked_for=False)):
-        return found
+    may_be_landmarks = not (has_outlines or tag_outputs or config.classes or (new_data and new_data.outputs))
+    if may_be_landmarks and (landmark_index := _index_landmarks(root, config, is_requested=False)):
+        return landmark_index
 
-    class_of = outlines.choose_classes(videos, config, listing) if has_masks or not of_tags else {}
+    class_of = outlines.choose_classes(videos, config, listing) if has_masks or not tag_outputs else {}
     classes = (BACKGROUND, *dict.fromkeys(class_of.values()))
     cases = _list_annotated_cases(videos, class_of, classes, config, listing)
     if not class_of:
         listing.notes += describe_unused(config, "masks", *MASK_SETTINGS)
-        return listing.make_index(cases, of_tags)
-    masks = OutputSpec(name="mask", task="segmentation", classes=classes if len(classes) > 2 else classes[1:])
-    return listing.make_index(add_healthy(cases, [masks], listing), [masks, *of_tags])
+        return listing.make_index(cases, tag_outputs)
+    mask_output = OutputSpec(name="mask", task="segmentation", classes=classes if len(classes) > 2 else classes[1:])
+    return listing.make_index(add_healthy(cases, [mask_output], listing), [mask_output, *tag_outputs])
 
 
 def _list_annotated_cases(
@@ -155,19 +157,19 @@ def _list_annotated_cases(
         elif case.targets or case.frame_targets:
             cases.append(replace(case, labelled=() if class_of else None, notes=(*case.notes, *drawing.notes)))
         else:
-            listing.unwanted[case.case_id] = "only boxes or clicks were drawn" if drawing.frames else _NOT_DRAWN
+            listing.unwanted[case.case_id] = "only boxes or clicks were drawn" if drawing.frames else _NOT_ANNOTATED
             listing.unannotated.add(case.case_id)
     if untracked:
         listing.notes.append(Remark("guess", _NOT_TRACKED.format(few(untracked))))
     return cases
 
 
-def _index_landmarks(root: Path, config: AnnotationsConfig, is_asked_for: bool) -> Index | None:
-    """List the videos that have landmarks. If there are none, raise a DataError if asked for, else return None."""
+def _index_landmarks(root: Path, config: AnnotationsConfig, is_requested: bool) -> Index | None:
+    """Index the videos that have landmarks. Without any, raise a `DataError` if they were requested, else None."""
     listing = _start_listing(root)
     videos = read_annotated_videos(listing, replace(config, landmarks=True))
-    names = name_landmarks(videos, is_asked_for, listing.notes)
-    if not is_asked_for and len(names) < 2:  # one is likely a prompt
+    names = name_landmarks(videos, is_requested, listing.notes)
+    if not is_requested and len(names) < 2:  # a single point is probably a prompt for segmentation
         return None
     if not names:
         causes = "; ".join([f"The annotations of {root} have no landmarks", *map(str, listing.notes)])
@@ -175,34 +177,35 @@ def _index_landmarks(root: Path, config: AnnotationsConfig, is_asked_for: bool) 
     if config.classes:
         raise ConfigError("dataset.classes chooses masks, but these points are read as landmarks. Leave it out.")
     listing.notes += describe_unused(config, "masks or tags", *MASK_SETTINGS, *TAG_SETTINGS)
-    every = _assign_patients([add_landmarks(video, names, config.interpolated) for video in videos], listing)
-    listing.unwanted |= {case.case_id: _NOT_DRAWN for case in every if not case.points}
+    all_cases = _assign_patients([add_landmarks(video, names, config.interpolated) for video in videos], listing)
+    listing.unwanted |= {case.case_id: _NOT_ANNOTATED for case in all_cases if not case.points}
     listing.unannotated.update(listing.unwanted)
-    cases = [case for case in every if case.points]
+    cases = [case for case in all_cases if case.points]
     if len(cases) == 1:
-        cases = _divide_only_recording(cases[0], listing)
-    if not is_asked_for:
+        cases = _split_single_recording(cases[0], listing)
+    if not is_requested:
         listing.inform("the points are read as landmarks; if they mark objects, make masks with medvid-run annotate")
     return listing.make_index(cases, [OutputSpec(name="points", task="points", classes=tuple(names.values()))])
 
 
-def _divide_only_recording(case: Case, listing: Listing) -> list[Case]:
-    """Return blocks of a folder's pictures as cases, so that some can be held out; any other video as it is."""
+def _split_single_recording(case: Case, listing: Listing) -> list[Case]:
+    """Split a folder of frames into blocks, each a case, so that some can be held out; other videos stay whole."""
     video = case.streams["video"]
     points = case.points["points"]
     if video.reader != "frames" or len(points) < BLOCKS:
         return [case]
     listing.notes += [ONE_RECORDING, *case.notes]
-    by_picture = {Path(video.paths[frame]): of_frame for frame, of_frame in points.items()}
-    return build_picture_cases(case.case_id, case.group_id, by_picture, BLOCKS)
+    points_by_image = {Path(video.paths[frame]): frame_points for frame, frame_points in points.items()}
+    return build_picture_cases(case.case_id, case.group_id, points_by_image, BLOCKS)
 
 
 def list_prompted_videos(root: Path, config: AnnotationsConfig, skipped: dict[str, str]) -> list[AnnotatedVideo]:
-    """Return every video with the shapes that the settings choose, be they outlines or not. Errors: as in `index`."""
+    """Return every video with the shapes that the settings select, including boxes and clicks. Raises as `index`."""
     listing = Listing(root.absolute(), LAYOUT, skipped)
-    videos = [part for video in read_annotated_videos(listing, config) for part in _divide_video(video, listing)]
+    whole_videos = read_annotated_videos(listing, config)
+    videos = [recording for video in whole_videos for recording in _divide_video(video, listing)]
     declared = videos[0].drawing.classes if videos else ()
-    class_of = outlines.map_asked_labels(config, declared, declared) or {label: label for label in declared}
+    class_of = outlines.map_requested_labels(config, declared, declared) or {label: label for label in declared}
     classes = tuple(dict.fromkeys(class_of.values()))
     config = replace(config, interpolated=True)
     return [
@@ -212,7 +215,7 @@ def list_prompted_videos(root: Path, config: AnnotationsConfig, skipped: dict[st
 
 
 def _divide_video(video: AnnotatedVideo, listing: Listing) -> list[AnnotatedVideo]:
-    """Return each recording in a folder of frames with its own shapes; any other video as it is."""
+    """Split a folder of frames into its recordings, each with its shapes; other videos stay whole."""
     cases = listing.divide([video.case])
     if len(cases) == 1:
         return [video]
@@ -229,35 +232,35 @@ def _require_root(root: Path | None) -> Path:
 
 
 def _start_listing(root: Path) -> Listing:
-    """Return a listing in which annotation files, and the pictures that were saved with them, count as read."""
-    files = candidates(root if root.is_dir() else root.parent)
+    """Return a listing in which annotation files, and the images saved with them, are not reported as unused."""
+    files = iter_candidate_files(root if root.is_dir() else root.parent)
     return Listing(root, LAYOUT, left_out={str(file).removesuffix(".json"): "" for file in files})
 
 
-def _inherit_settings(root: Path, config: AnnotationsConfig, new: NewData) -> AnnotationsConfig:
-    """Return the settings for new data. The run's annotation file counts only if they have their own of that name."""
-    file = (root / new.of_run.get("annotations", "")).resolve()
-    names = ["annotations"] if file.exists() and file.is_relative_to(root.resolve()) else []
-    if new.of_run.get("mask_nonzero") and len(config.classes) < 2:
-        names.append("mask_nonzero")
-    if new.of_run.get("mask_empty") == "absent":
-        names.append("mask_empty")
-    config = replace(config, **new.inherit(*names))
-    classes = new.list_classes("segmentation")
-    is_unnamed = config.mask_nonzero and not config.classes and not new.mapped
+def _inherit_settings(root: Path, config: AnnotationsConfig, new_data: NewData) -> AnnotationsConfig:
+    """Inherit a trained run's settings for new data; ``annotations`` only if the new data contain such a file."""
+    file = (root / new_data.of_run.get("annotations", "")).resolve()
+    inherited_settings = ["annotations"] if file.exists() and file.is_relative_to(root.resolve()) else []
+    if new_data.of_run.get("mask_nonzero") and len(config.classes) < 2:
+        inherited_settings.append("mask_nonzero")
+    if new_data.of_run.get("mask_empty") == "absent":
+        inherited_settings.append("mask_empty")
+    config = replace(config, **new_data.inherit(*inherited_settings))
+    classes = new_data.list_classes("segmentation")
+    is_unnamed = config.mask_nonzero and not config.classes and not new_data.mapped
     return replace(config, classes=classes) if is_unnamed and len(classes) == 1 else config
 
 
 def _assign_patients(cases: Sequence[Case], listing: Listing) -> list[Case]:
-    """Return the cases with what ``cases.csv`` says about them, and with their splits only if these can be used."""
+    """Apply ``cases.csv`` to the cases. Their splits are kept only if all have one and no patient is in two."""
     folder = listing.root if listing.root.is_dir() else folder_of(listing.root)
     table = read_cases(folder, [*(case.case_id for case in cases), *listing.skipped], listing.notes)
     assigned = [apply_case_row(case, table.get(case.case_id, {})) for case in cases]
     splits = {case.split for case in assigned}
     patients = {case.group_id for case in assigned}
-    straddles = len({(case.group_id, case.split) for case in assigned}) > len(patients)
-    is_divided = "train" in splits and len(splits) > 1 and None not in splits
-    if is_divided and not straddles:
+    has_patient_in_two_splits = len({(case.group_id, case.split) for case in assigned}) > len(patients)
+    has_complete_splits = "train" in splits and len(splits) > 1 and None not in splits
+    if has_complete_splits and not has_patient_in_two_splits:
         return assigned
     if len(splits) > 1:
         listing.notes.append(Remark("finding", _NO_SPLITS))

@@ -20,7 +20,8 @@ class DeepLabCutWriter:
                 f"--format deeplabcut writes one set of points in the recorded frames, which {request.model.name} does "
                 "not predict. Leave --format out."
             )
-        self.request, self.output = request, outputs[0]
+        self.request = request
+        self.output = outputs[0]
 
     def write(self, predicted: Predicted) -> None:
         """Write a row for each frame. The likelihood is the model's confidence, or 1 if it has none."""
@@ -33,5 +34,5 @@ class DeepLabCutWriter:
                 write_lines(file, [[frame, *(f"{value:.4f}" for value in values.flat)]])
 
     def finish(self) -> None:
-        """Say where the files are."""
+        """Report where the files are."""
         self.request.progress.say(f"points   {FILE} in the folder of each video")

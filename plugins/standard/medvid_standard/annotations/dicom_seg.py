@@ -1,6 +1,6 @@
-"""DICOM Segmentations as drawings; `medvid_standard.datasets.masks.mask_segments` finds their frames.
+"""Read DICOM Segmentations as drawings; `medvid_standard.datasets.masks.mask_segments` matches their frames.
 
-Programs store empty frames or leave them out as they like, so these are unlabelled, unless a model stored them.
+Programs differ in whether they store empty frames, so those are unlabelled, unless a model produced them.
 """
 
 import functools
@@ -23,7 +23,7 @@ from medvid_standard.formats.placed_masks import class_areas
 _SOP_CLASSES = (b"1.2.840.10008.5.1.4.1.1.66.4", b"1.2.840.10008.5.1.4.1.1.66.7")
 """Segmentation Storage and Label Map Segmentation Storage."""
 _META_BYTES = 256
-"""A file states its own class within so many bytes."""
+"""A file's own SOP class is within its first this many bytes."""
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
@@ -39,37 +39,43 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
     """See `medvid_standard.annotations.files.Format`."""
     if file.member:
         raise DataError(f"{file} is in an archive, from which DICOM Segmentations are not read. Unpack it.")
-    with _named(file):
-        found = dicom_seg.header(str(file.path))
-    classes = tuple(dict.fromkeys(found.labels.values()))
-    base = Drawing(file=str(file), uids=tuple(sorted(found.instances)), classes=classes)
-    yield replace(base, fit=functools.partial(_on_video, file, base))
+    with _prefix_errors(file):
+        segmentation = dicom_seg.header(str(file.path))
+    classes = tuple(dict.fromkeys(segmentation.labels.values()))
+    base = Drawing(file=str(file), uids=tuple(sorted(segmentation.instances)), classes=classes)
+    yield replace(base, fit=functools.partial(_fit_to_video, file, base))
 
 
-def _on_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
-    path, video = str(file.path), case.streams["video"]
-    found, size = dicom_seg.header(path), image_size(video)
-    frames, empty = {}, set()
-    with _named(file):
+def _fit_to_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
+    path = str(file.path)
+    video = case.streams["video"]
+    segmentation = dicom_seg.header(path)
+    size = image_size(video)
+    frames = {}
+    empty = set()
+    with _prefix_errors(file):
         try:
             source, _, notes = segments_source([path], images_of(video, case.frames), size, _SPARSE)
         except OtherSliceError:
-            if base.uids:  # a Segmentation refers to all slices of a stack, and may be drawn on some
+            if base.uids:  # a Segmentation references all slices of a stack, but may annotate only some
                 return base
             raise
-        source = replace(source, options=replace(source.options, classes=(tuple((n, n + 1) for n in found.labels),)))
-        for frame, parts in enumerate(source.options.parts):
-            areas = {number - 1: inside for number, inside in class_areas(source, frame).items() if inside.any()}
+        # Each segment gets the class index of its number plus 1, since class 0 would be skipped as the background.
+        class_by_segment = tuple((number, number + 1) for number in segmentation.labels)
+        source = replace(source, options=replace(source.options, classes=(class_by_segment,)))
+        is_all_automatic = segmentation.automatic >= segmentation.labels.keys()
+        for frame, layers in enumerate(source.options.parts):
+            masks = {class_index - 1: mask for class_index, mask in class_areas(source, frame).items() if mask.any()}
             shapes = tuple(
                 Shape(
-                    found.labels[n],
-                    Mask.of(areas[n]),
-                    track=str(n),
-                    origin="model" if n in found.automatic else "drawn",
+                    segmentation.labels[number],
+                    Mask.of(mask),
+                    track=str(number),
+                    origin="model" if number in segmentation.automatic else "drawn",
                 )
-                for n in areas
+                for number, mask in masks.items()
             )
-            if (parts or found.predicted) and not shapes and found.automatic >= found.labels.keys():
+            if (layers or segmentation.predicted) and not shapes and is_all_automatic:
                 empty.add(frame)
             if shapes or frame in empty:
                 frames[frame] = shapes
@@ -80,11 +86,11 @@ _SPARSE = plan(MaskConfig(mask_sparse=True))
 
 
 @contextmanager
-def _named(file: AnnotationFile) -> Iterator[None]:
-    """Say which file an error is about."""
+def _prefix_errors(file: AnnotationFile) -> Iterator[None]:
+    """Prefix the message of a `DataError` with the name of the file."""
     try:
         yield
-    except UnavailableError as error:  # it keeps its kind, so that the file is tried again
+    except UnavailableError as error:  # keep the error's type, so that reading is retried
         raise type(error)(f"{file}: {error}") from None
     except DataError as error:
         raise DataError(f"{file}: {error}") from None

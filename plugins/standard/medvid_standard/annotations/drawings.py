@@ -1,4 +1,4 @@
-"""What was drawn on one video or image, in whichever tool."""
+"""The annotations of one video or image, in a form that is independent of the annotation tool."""
 
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
@@ -27,13 +27,13 @@ def normalise_label(label: str) -> str:
 
 @dataclass(frozen=True)
 class Tag:
-    """A label that has no place in the picture.
+    """A label of whole frames or of a whole video, without a position in the image.
 
     Attributes:
         label: the name of its class.
-        frames: those that have it; None for the video as a whole.
-        by_player: whether they are counted at the rate of Label Studio's player, which the tag does not state.
-        player_fps: that rate, if something else in its task states it; else 0.
+        frames: the frames that it labels; None for the video as a whole.
+        by_player: whether ``frames`` count at the rate of Label Studio's video player, which the tag does not store.
+        player_fps: that rate, if it can be derived from its task; else 0.
         seconds: its start and end, if it was marked on a sound track; the file then gives no ``frames``.
     """
 
@@ -46,33 +46,33 @@ class Tag:
 
 @dataclass(frozen=True, kw_only=True)
 class Drawing:
-    """What a file says about one video or one image.
+    """The annotations (shapes and tags) of one video or one image.
 
-    A format returns one for each video, or for each image if it names images; `read_annotated_videos` joins all that
-    belong to one video, and numbers the frames as the video does.
+    A format's reader returns one for each video, or for each image if the file lists images. `read_annotated_videos`
+    merges all that belong to one video, and numbers the frames as the video does.
 
     Attributes:
-        file: where it is from, for messages.
-        video: the name of its video as the file gives it: a path, a URL or a name without ending. If the file gives
-            neither this nor ``image`` nor ``uids``, it is matched by its own name and place.
+        file: the annotation file, for messages.
+        video: the name of its video as the file gives it: a path, a URL or a name without suffix. If the file gives
+            neither this nor ``image`` nor ``uids``, it is matched by the file's own name and folder.
         image: instead, the name of its one image, whose shapes are those of frame 0. That is a file in a folder of
             frames, or a frame of a video file that was saved as ``NAME/000012.png`` or ``NAME_000012.png``.
         holds_image: whether the file holds a copy of that image, as labelme's do.
-        uids: instead, the pseudonyms of the SOP Instance UIDs of the DICOM files that it was drawn on.
-        task: what the tool calls the video or its folder of frames; it decides if the other names fit several or none.
-        shown: the frames that the tool showed, if the file says; the video must have them all.
-        unseen: the frames among these that it left out, such as deleted ones.
-        size: height and width that the file claims; None if it does not say.
-        length: the number of frames of the video that the file claims; None if it does not say.
+        uids: instead, the pseudonyms of the SOP Instance UIDs of the annotated DICOM files.
+        task: the tool's name for the video or its folder of frames; used if the other names match several or none.
+        shown: the frames that the tool displayed, if known; the video must have them all.
+        unseen: the frames among these that were not displayed after all, such as deleted ones.
+        size: height and width according to the file; None if unknown.
+        length: the number of frames of the video according to the file; None if unknown.
         classes: the names that the file declares, in its order, whether they are used or not.
         frames: frame, from 0 → its shapes, which `joined` sorts from the back to the front. A frame without shapes was
-            marked as showing no object; a frame that is left out is unlabelled.
+            marked as showing no object; a frame that is missing here is unlabelled.
         tags: the labels of its frames and of the whole video.
         empty_by_model: the frames without shapes on which a model, not a person, found nothing.
-        ended: frame that has no shapes only because tracks end there → their labels. It says nothing of other labels.
-        notes: what was assumed or left out, see `Case.notes`.
-        fit: for files that can be read only once the video is known, such as volumes that are placed by their position:
-            returns the finished drawing, and may raise `DataError`.
+        ended: frame that has no shapes only because tracks end there → their labels. Other labels are unknown there.
+        notes: what was assumed or skipped, see `Case.notes`.
+        fit: for files that can be read only once the video is known, such as volumes that are matched by position:
+            given the video, returns the finished drawing, and may raise `DataError`.
     """
 
     file: str
@@ -95,7 +95,7 @@ class Drawing:
 
     @property
     def is_blank(self) -> bool:
-        """Whether the file only lists this video or image."""
+        """Whether the file only lists this video or image, without annotating it."""
         return not self.frames and not self.tags and self.fit is None
 
     @property
@@ -104,7 +104,7 @@ class Drawing:
         return [shape for shapes in self.frames.values() for shape in shapes]
 
     def list_seen_frames(self) -> list[int]:
-        """Return the frames that the person who drew could see."""
+        """Return the frames that the annotator could see."""
         shown = range(self.length or 0) if self.shown is None else self.shown
         return [frame for frame in shown if frame not in self.unseen]
 
@@ -116,12 +116,12 @@ class Drawing:
             frame: tuple(replace(shape, label=names.get(shape.label, shape.label)) for shape in shapes)
             for frame, shapes in self.frames.items()
         }
-        ended = {frame: frozenset(names.get(each, each) for each in labels) for frame, labels in self.ended.items()}
+        ended = {frame: frozenset(names.get(label, label) for label in labels) for frame, labels in self.ended.items()}
         tags = tuple(replace(tag, label=names.get(tag.label, tag.label)) for tag in self.tags)
         return replace(self, frames=frames, ended=ended, tags=tags)
 
     def select_frames(self, frames: Sequence[int]) -> Drawing:
-        """Return the shapes on some frames, in rising order, as the drawing of a video of these. It has no tags."""
+        """Return the drawing of a video made of only these frames, which are in ascending order. Tags are dropped."""
         index_of = {frame: index for index, frame in enumerate(frames)}
         shown = self.shown
         if shown is not None:
@@ -151,11 +151,12 @@ class Drawing:
         return tuple(
             frame
             for frame in self.outlined
-            if frame in self.empty_by_model or any(s.is_outline and s.origin == "model" for s in self.frames[frame])
+            if frame in self.empty_by_model
+            or any(shape.is_outline and shape.origin == "model" for shape in self.frames[frame])
         )
 
     def mask(self, frame: int, size: Size, classes: Sequence[str]) -> NDArray[np.uint8]:
-        """Return the class of each pixel [H,W] by the outlines of a frame; those of other classes are left out.
+        """Rasterise the outlines of a frame to class indices [H,W]; outlines of other classes are skipped.
 
         Pixels that are to be ignored are `UNLABELLED`.
 
@@ -164,12 +165,12 @@ class Drawing:
             size: height and width of the video.
             classes: their names, beginning with the background.
         """
-        found = np.zeros(size, np.uint8)
+        class_mask = np.zeros(size, np.uint8)
         values = {BACKGROUND: 0, IGNORE: UNLABELLED, **{name: value for value, name in enumerate(classes)}}
         for shape in self.frames.get(frame, ()):
             if shape.is_outline and shape.label in values:
-                found[shape.geometry.pixels(size)] = values[shape.label]
-        return found
+                class_mask[shape.geometry.pixels(size)] = values[shape.label]
+        return class_mask
 
 
 def _is_outlined(shapes: Sequence[Shape]) -> bool:

@@ -1,4 +1,4 @@
-"""Find the frames of a video from which pictures were saved, by comparing their pixels."""
+"""Find the video frames from which annotated images were saved, by comparing their pixels."""
 
 import base64
 import io
@@ -17,93 +17,108 @@ from medvid_core.data.readers import image_size, portions, read_images
 from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_core.io.json import parse_json
 from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.names import Part
+from medvid_standard.annotations.names import DrawingMatch
 
-SIDE = 64
-"""Pictures are compared at this size, where the artefacts of JPEG have faded and neighbouring frames still differ."""
+THUMBNAIL_SIDE = 64
+"""Images are compared at this size, where JPEG artefacts have faded and neighbouring frames still differ."""
 
-COPY_DISTANCE, MOST_DISTANCE = 0.004, 0.1
-"""Mean squared differences of standardised pictures: up to the first they are the same, and beyond the second never.
+COPY_DISTANCE = 0.004
+MAX_DISTANCE = 0.1
+"""Mean squared differences of standardised images: up to the first they are copies, beyond the second different.
 
 In an echocardiogram, a JPEG copy of a frame lies at 0.0002, and the other frames lie at 0.01 to 0.09.
 """
 
-_LEAST_SPREAD = 4.0
-"""Grey levels. The noise of a flatter picture is not magnified."""
+_MIN_STD = 4.0
+"""The smallest standard deviation, in grey levels, by which an image is divided, so that noise is not magnified."""
 
 
-def place_by_pictures(parts: Sequence[Part], case: Case, trusts_numbers: bool) -> list[Part]:
-    """Return the parts of a video, each on the frame that its picture shows, if that picture is at hand.
+def match_by_pixels(matches: Sequence[DrawingMatch], case: Case, trusts_numbers: bool) -> list[DrawingMatch]:
+    """Assign each drawing of a video to the frame that its image shows, if the image file is available.
 
-    If a picture shows none of the frames, all shapes stay on their pictures, which are then a clip of their own.
+    If an image equals none of the frames, all shapes stay on their images, which then form a separate clip.
 
     Args:
-        parts: those whose names lead to this video.
+        matches: the drawings that were matched to this video by name.
         case: the video.
-        trusts_numbers: whether the user has said how the numbers in the names count.
+        trusts_numbers: whether the user has set the number of the first frame in the names of images.
 
     Raises:
         DataError: the frame of a shape remains unknown.
     """
-    seen = [part for part in parts if part.picture and not part.drawing.is_blank]
-    if not seen:
-        return list(parts)
-    unseen = [part for part in parts if part.in_name and (part.drawing.is_blank or not part.picture)]
-    others = [part for part in parts if not part.in_name]
-    numbers = [part.frame or 0 for part in seen]
-    frames = find_frames([part.picture for part in seen if part.picture], numbers, case)
+    comparable = [match for match in matches if match.image_file and not match.drawing.is_blank]
+    if not comparable:
+        return list(matches)
+    by_number_only = [
+        match for match in matches if match.is_frame_from_name and (match.drawing.is_blank or not match.image_file)
+    ]
+    already_placed = [match for match in matches if not match.is_frame_from_name]
+    numbers = [match.frame or 0 for match in comparable]
+    frames = find_frames([match.image_file for match in comparable if match.image_file], numbers, case)
     if None in frames:
-        stray = seen[frames.index(None)]
-        if all(part.on_picture for part in parts if part.in_name and not part.drawing.is_blank):
+        unmatched = comparable[frames.index(None)]
+        if all(match.image_clip_match for match in matches if match.is_frame_from_name and not match.drawing.is_blank):
             note = f"its pictures differ from the frames of the video {case.case_id}, so they are a clip of their own"
-            return [*others, *(replace(part.on_picture, notes=(note,)) for part in (*seen, *unseen) if part.on_picture)]
+            in_image_clip = [
+                match.image_clip_match for match in (*comparable, *by_number_only) if match.image_clip_match
+            ]
+            return [*already_placed, *(replace(match, notes=(note,)) for match in in_image_clip)]
         if trusts_numbers:
-            return list(parts)
+            return list(matches)
         raise DataError(
-            f"{stray.file}: the picture {stray.drawing.image} is no frame of the video {case.case_id}. Unpack the "
-            "pictures to train on them; or, if the numbers in their names are frames all the same, say from where they "
-            "count with dataset.mask_first_frame=0 or 1."
+            f"{unmatched.file}: the picture {unmatched.drawing.image} is no frame of the video {case.case_id}. Unpack "
+            "the pictures to train on them; or, if the numbers in their names are frames all the same, say from where "
+            "they count with dataset.mask_first_frame=0 or 1."
         )
     placed = [
-        replace(part, frame=frame, in_name=False, compared=True) for part, frame in zip(seen, frames, strict=True)
+        replace(match, frame=frame, is_frame_from_name=False, is_frame_from_pixels=True)
+        for match, frame in zip(comparable, frames, strict=True)
     ]
     offsets = {number - (frame or 0) for number, frame in zip(numbers, frames, strict=True)}
-    if offsets in ({0}, {1}):  # the numbers are those of frames, so they also hold for the other pictures
-        placed += [replace(p, frame=(p.frame or 0) - min(offsets), in_name=False, compared=True) for p in unseen]
-    elif lost := [part for part in unseen if not part.drawing.is_blank]:
+    if offsets in ({0}, {1}):  # the numbers are frame numbers, so they also hold for the other images
+        (offset,) = offsets
+        for match in by_number_only:
+            placed.append(
+                replace(match, frame=(match.frame or 0) - offset, is_frame_from_name=False, is_frame_from_pixels=True)
+            )
+    elif unplaced := [match for match in by_number_only if not match.drawing.is_blank]:
         raise DataError(
-            f"{lost[0].file}: the picture {lost[0].drawing.image} is not there, and the numbers of the others are not "
-            f"those of their frames in {case.case_id}. Add the picture."
+            f"{unplaced[0].file}: the picture {unplaced[0].drawing.image} is not there, and the numbers of the others "
+            f"are not those of their frames in {case.case_id}. Add the picture."
         )
-    return [*others, *placed]
+    return [*already_placed, *placed]
 
 
-def find_frames(pictures: Sequence[AnnotationFile], numbers: Sequence[int], case: Case) -> list[int | None]:
-    """Return the frame that each picture shows, or None; among equal frames, the one that its number names.
+def find_frames(images: Sequence[AnnotationFile], numbers: Sequence[int], case: Case) -> list[int | None]:
+    """Return the frame that each image shows, or None; among equal frames, the one nearest to the image's number.
 
     The whole video is decoded only if the numbers, counted from 0 or from 1, turn out not to be the frames.
 
     Raises:
-        DataError: a picture or the video cannot be read.
+        DataError: an image or the video cannot be read.
     """
-    small, named = np.stack(list(_read_pictures(pictures, image_size(case.streams["video"])))), np.array(numbers)
-    near = sorted({frame for number in numbers for frame in range(number - 2, number + 2) if 0 <= frame < case.frames})
-    for frames in (near, range(case.frames)):
-        found = _Nearest.search(small, named, case, frames)
-        if (first := found.find_first_number()) is not None and (len(set(numbers)) > 2 or frames is not near):
-            return [number - first for number in numbers]
-    return [int(frame) if is_shown else None for frame, is_shown in zip(found.frames, found.are_shown, strict=True)]
+    thumbnails = np.stack(list(_read_thumbnails(images, image_size(case.streams["video"]))))
+    neighbours = {frame for number in numbers for frame in range(number - 2, number + 2)}
+    nearby_frames = sorted(frame for frame in neighbours if 0 <= frame < case.frames)
+    for frames in (nearby_frames, range(case.frames)):
+        nearest = _NearestFrames.search(thumbnails, np.array(numbers), case, frames)
+        first_number = nearest.find_first_number()
+        if first_number is not None and (len(set(numbers)) > 2 or frames is not nearby_frames):
+            return [number - first_number for number in numbers]
+    return [
+        int(frame) if is_match else None for frame, is_match in zip(nearest.frames, nearest.are_matches, strict=True)
+    ]
 
 
 @dataclass(frozen=True)
-class _Nearest:
-    """How far each of N pictures is from the frames of a video.
+class _NearestFrames:
+    """The distances of N images from the frames of a video.
 
     Attributes:
         frames: the nearest frame [N].
         best: the distance from it [N].
         second: the distance from the next best frame [N].
-        named: the distance from the frame that its number names, if numbers count from 0 and from 1 [2,N].
+        named: the distance from the frame with the image's number, if numbers count from 0 and from 1 [2,N].
     """
 
     frames: Array
@@ -112,56 +127,75 @@ class _Nearest:
     named: Array
 
     @classmethod
-    def search(cls, small: Array, numbers: Array, case: Case, frames: Sequence[int]) -> _Nearest:
-        """Compare shrunken pictures [N,P] with some frames."""
-        source = replace(case.streams["video"], as_recorded=True)  # saved pictures show the burned-in text too
-        found, squares = np.zeros(len(small), int), np.square(small).sum(1)
-        best, second, named = (np.full(shape, np.inf) for shape in (len(small), len(small), (2, len(small))))
-        for some in portions(source, frames):
-            for frame, pixels in zip(some, read_images(source, some), strict=True):
-                shrunken = _shrink(Image.fromarray(pixels))
-                distances = np.maximum(0, squares - 2 * small @ shrunken + shrunken @ shrunken) / SIDE**2
-                is_nearer = (distances < best) | ((distances == best) & (abs(frame - numbers) < abs(found - numbers)))
+    def search(cls, thumbnails: Array, numbers: Array, case: Case, frames: Sequence[int]) -> _NearestFrames:
+        """Compare flattened thumbnails [N,P], whose names hold ``numbers`` [N], with some frames of a video."""
+        source = replace(case.streams["video"], as_recorded=True)  # saved images show the burned-in text too
+        count = len(thumbnails)
+        squared_norms = np.square(thumbnails).sum(1)
+        nearest = np.zeros(count, int)
+        best = np.full(count, np.inf)
+        second = np.full(count, np.inf)
+        named = np.full((2, count), np.inf)
+        for chunk in portions(source, frames):
+            for frame, pixels in zip(chunk, read_images(source, chunk), strict=True):
+                thumbnail = _make_thumbnail(Image.fromarray(pixels))
+                distances = (
+                    np.maximum(0, squared_norms - 2 * thumbnails @ thumbnail + thumbnail @ thumbnail)
+                    / THUMBNAIL_SIDE**2
+                )
+                wins_tie = (distances == best) & (abs(frame - numbers) < abs(nearest - numbers))
+                is_nearer = (distances < best) | wins_tie
                 second = np.where(is_nearer, best, np.fmin(second, distances))
-                best[is_nearer], found[is_nearer] = distances[is_nearer], frame
+                best[is_nearer] = distances[is_nearer]
+                nearest[is_nearer] = frame
                 named = np.where([numbers == frame, numbers - 1 == frame], distances, named)
-        return cls(found, best, second, named)
+        return cls(nearest, best, second, named)
 
     @property
-    def are_shown(self) -> Array:
-        """Whether each picture is a copy of its nearest frame, or a poorer copy that fits no other frame as well."""
-        return (self.best <= COPY_DISTANCE) | ((self.best <= MOST_DISTANCE) & (2 * self.best <= self.second))
+    def are_matches(self) -> Array:
+        """Whether each image is a copy of its nearest frame, or a poorer copy that fits no other frame as well."""
+        return (self.best <= COPY_DISTANCE) | ((self.best <= MAX_DISTANCE) & (2 * self.best <= self.second))
 
     def find_first_number(self) -> int | None:
-        """Return 0 or 1 if every picture shows the frame that its number names, counted from there."""
-        is_nearest = (self.named == self.best) & (self.best <= MOST_DISTANCE)
+        """Return 0 or 1 if every image shows the frame with its number, counted from there; else None."""
+        is_nearest = (self.named == self.best) & (self.best <= MAX_DISTANCE)
         is_repeated = self.named <= np.minimum(1.5 * self.best, COPY_DISTANCE)  # the video shows that frame again
-        is_clear = self.are_shown.all() or len(set(self.frames.tolist())) > 2
+        is_clear = self.are_matches.all() or len(set(self.frames.tolist())) > 2
         first = int(self.named.sum(1).argmin())
         return first if is_clear and (is_nearest | is_repeated)[first].all() else None
 
 
-def _read_pictures(pictures: Sequence[AnnotationFile], size: tuple[int, int]) -> Iterator[Array]:
-    """Yield each picture shrunken; all NaN if it has another size, since its shapes would not fit the video."""
+def _read_thumbnails(image_files: Sequence[AnnotationFile], size: tuple[int, int]) -> Iterator[Array]:
+    """Yield a thumbnail of each image; all NaN if its size differs, since its shapes would not fit the video."""
     with ExitStack() as stack:
-        archives: dict[Path, zipfile.ZipFile] = {}  # opening one takes longer than reading a picture
-        for picture in pictures:
+        archives: dict[Path, zipfile.ZipFile] = {}  # opening one takes longer than reading an image
+        for image_file in image_files:
             try:
-                if picture.member and picture.path not in archives:
-                    archives[picture.path] = stack.enter_context(zipfile.ZipFile(picture.path))
-                with archives[picture.path].open(picture.member) if picture.member else picture.open() as stream:
-                    is_labelme = picture.name.lower().endswith(".json")
-                    inside = base64.b64decode(parse_json(stream.read())["imageData"]) if is_labelme else b""
-                    image = Image.open(io.BytesIO(inside) if is_labelme else stream)
-                    yield _shrink(image) if image.size == size[::-1] else np.full(SIDE**2, np.nan, np.float32)
+                if image_file.member and image_file.path not in archives:
+                    archives[image_file.path] = stack.enter_context(zipfile.ZipFile(image_file.path))
+                with (
+                    archives[image_file.path].open(image_file.member)
+                    if image_file.member
+                    else image_file.open() as stream
+                ):
+                    is_labelme = image_file.name.lower().endswith(".json")
+                    embedded_bytes = base64.b64decode(parse_json(stream.read())["imageData"]) if is_labelme else b""
+                    image = Image.open(io.BytesIO(embedded_bytes) if is_labelme else stream)
+                    yield (
+                        _make_thumbnail(image)
+                        if image.size == size[::-1]
+                        else np.full(THUMBNAIL_SIDE**2, np.nan, np.float32)
+                    )
             except (OSError, ValueError, SyntaxError, zipfile.BadZipFile, Image.DecompressionBombError) as error:
-                raise_if_unavailable(error, f"The picture {picture}")
-                raise DataError(f"The picture {picture} cannot be read ({error}). Export or copy it again.") from error
+                raise_if_unavailable(error, f"The picture {image_file}")
+                raise DataError(
+                    f"The picture {image_file} cannot be read ({error}). Export or copy it again."
+                ) from error
 
 
-def _shrink(image: Image.Image) -> Array:
-    """Return the grey values of a small copy, without their mean and spread, which programs change in saving."""
+def _make_thumbnail(image: Image.Image) -> Array:
+    """Return a flattened grey thumbnail, standardised because programs change brightness and contrast in saving."""
     grey = image.convert("RGB").convert("F") if image.mode == "P" else image.convert("F")
-    values = np.asarray(grey.resize((SIDE, SIDE), Image.Resampling.BOX)).ravel()
-    standardised: Array = (values - values.mean()) / max(float(values.std()), _LEAST_SPREAD)
+    values = np.asarray(grey.resize((THUMBNAIL_SIDE, THUMBNAIL_SIDE), Image.Resampling.BOX)).ravel()
+    standardised: Array = (values - values.mean()) / max(float(values.std()), _MIN_STD)
     return standardised

@@ -1,4 +1,4 @@
-"""The formats of annotation files, and the files of a folder that are in one of them."""
+"""The registry of annotation formats, and the search for annotation files in folders and zip archives."""
 
 import importlib
 import os
@@ -32,8 +32,8 @@ The ending ``""`` stands for files without a known one, as DICOM files often are
 """
 HEAD_BYTES = 65536
 
-_TEXTS = (".json", ".xml")
-_MOST_KEYS = 10_000  # no format of annotations has nearly so many different ones
+_TEXT_SUFFIXES = (".json", ".xml")
+_MAX_KEYS = 10_000  # no format of annotations has nearly so many different ones
 _KEY = re.compile(rb'"[A-Za-z_]{1,24}"\s*:')
 _UNREADABLE = (OSError, EOFError, zipfile.BadZipFile, zlib.error)
 
@@ -66,19 +66,21 @@ class AnnotationFile:
 
 
 @contextmanager
-def checked(file: AnnotationFile, place: str = "") -> Iterator[None]:
-    """Turn what missing and wrong values raise into a `DataError` that names the file and a place, such as a frame."""
+def report_damage_in(file: AnnotationFile, location: str = "") -> Iterator[None]:
+    """Turn errors from missing or wrong values into a `DataError` that names the file and a location in it."""
     try:
         yield
     except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, OSError) as error:
         raise_if_unavailable(error, str(file))
         cause = f"{error} is missing" if isinstance(error, KeyError) else str(error).rstrip(".")
-        where = f" at {place}" if place else ""
-        raise DataError(f"{file} is damaged{where}: {cause}. Correct it in its tool, or export it again.") from error
+        at_location = f" at {location}" if location else ""
+        raise DataError(
+            f"{file} is damaged{at_location}: {cause}. Correct it in its tool, or export it again."
+        ) from error
 
 
 class Format(Protocol):
-    """The module of a format. It imports its library only when it reads."""
+    """The interface of a format's module. It imports its library only when it reads."""
 
     def recognises(self, file: AnnotationFile, head: bytes) -> bool:
         """Whether a file with one of its endings is in this format, given its first `HEAD_BYTES`; never raises.
@@ -94,50 +96,55 @@ class Format(Protocol):
         """
 
 
-def format_named(name: str) -> Format:
+def import_format(name: str) -> Format:
     """Return the module of one of `FORMATS`."""
     return cast(Format, importlib.import_module(f"{__package__}.{name}"))
 
 
-Found = tuple[AnnotationFile, str]
+RecognisedFile = tuple[AnnotationFile, str]
 """A file and the name of its format."""
 
 
-def candidates(folder: Path, *, deep: bool = True, results: bool = False) -> Iterator[Path]:
-    """Yield the files whose names allow that they hold annotations, those of upper folders first.
+def iter_candidate_files(folder: Path, *, deep: bool = True, results: bool = False) -> Iterator[Path]:
+    """Yield the files that may hold annotations, judging by their names, breadth first.
 
     Args:
         folder: where to look; hidden files and folders are left out, and circular links are not followed.
         deep: whether to search subfolders.
         results: whether to search the folders of runs and predictions.
     """
-    waiting, seen = deque([folder]), {folder.resolve()}
-    while waiting:
-        inside = waiting.popleft()
+    pending_folders = deque([folder])
+    visited = {folder.resolve()}
+    while pending_folders:
+        current = pending_folders.popleft()
         try:
-            if not results and is_result(inside):
+            if not results and is_result(current):
                 continue
-            with os.scandir(inside) as listing:
-                entries = sorted((each for each in listing if not each.name.startswith(".")), key=lambda e: e.name)
-        except OSError:  # listing the videos reports it
+            with os.scandir(current) as listing:
+                entries = [entry for entry in listing if not entry.name.startswith(".")]
+        except OSError:  # reported when the videos are listed
             continue
-        for entry in entries:
+        for entry in sorted(entries, key=lambda entry: entry.name):
             if not entry.is_dir():
                 if entry.name.lower().endswith(".zip") or _formats_for(entry.name):
                     yield Path(entry.path)
-            elif deep and (real := Path(entry.path).resolve()) not in seen:
-                seen.add(real)
-                waiting.append(Path(entry.path))
+            elif deep and (real_path := Path(entry.path).resolve()) not in visited:
+                visited.add(real_path)
+                pending_folders.append(Path(entry.path))
 
 
 def _formats_for(name: str) -> list[str]:
-    """Return the formats in which a file of this name may be."""
-    known = [each for each, endings in FORMATS.items() if name.lower().endswith(tuple(filter(None, endings)))]
-    return known or [each for each, endings in FORMATS.items() if "" in endings and not reader_by_name(name)]
+    """Return the formats that a file of this name may have."""
+    by_suffix = [
+        format_name for format_name, suffixes in FORMATS.items() if name.lower().endswith(tuple(filter(None, suffixes)))
+    ]
+    if by_suffix:
+        return by_suffix
+    return [format_name for format_name, suffixes in FORMATS.items() if "" in suffixes and not reader_by_name(name)]
 
 
-def recognised(path: Path) -> Iterator[Found]:
-    """Yield a file if it holds annotations; of a zip archive, the members that do.
+def iter_annotation_files(path: Path) -> Iterator[RecognisedFile]:
+    """Yield a file with its format if it holds annotations; of a zip archive, the members that do.
 
     Raises:
         DataError: if it cannot be opened.
@@ -145,17 +152,19 @@ def recognised(path: Path) -> Iterator[Found]:
     try:
         if path.suffix.lower() != ".zip":
             with path.open("rb") as stream:
-                yield from _recognised(AnnotationFile(path), stream)
+                yield from _detect_format(AnnotationFile(path), stream)
             return
         with zipfile.ZipFile(path) as archive:
             excess = _describe_excess(archive)
             for member in sorted(archive.namelist()):
                 file = AnnotationFile(path, member)
-                if excess and member.lower().endswith(_TEXTS):  # without a look into it: reading it is refused
+                if excess and member.lower().endswith(
+                    _TEXT_SUFFIXES
+                ):  # not inspected; reading it later raises the error
                     yield file, _formats_for(file.name)[0]
                 elif not (excess or member.endswith("/") or file.name.startswith(".")) and _formats_for(file.name):
-                    with archive.open(member) as inside:
-                        yield from _recognised(file, inside)
+                    with archive.open(member) as member_stream:
+                        yield from _detect_format(file, member_stream)
     except (*_UNREADABLE, RuntimeError) as error:  # zipfile's error for passwords and unknown compressions
         raise_if_unavailable(error, str(path))
         raise DataError(f"{path} cannot be read ({error}). Export or copy it again.") from error
@@ -163,7 +172,7 @@ def recognised(path: Path) -> Iterator[Found]:
 
 def _describe_excess(archive: zipfile.ZipFile) -> str:
     """Return why the annotation files of an archive are not unpacked; empty if they are."""
-    texts = [member for member in archive.infolist() if member.filename.lower().endswith(_TEXTS)]
+    texts = [member for member in archive.infolist() if member.filename.lower().endswith(_TEXT_SUFFIXES)]
     if sum(member.file_size for member in texts) > limits.UNPACKED_BYTES:
         return f"unpacks to more than the limit of {limits.UNPACKED_BYTES:,} bytes"
     if any(member.compress_type in (zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA) for member in archive.infolist()):
@@ -171,34 +180,36 @@ def _describe_excess(archive: zipfile.ZipFile) -> str:
     return ""
 
 
-def _recognised(file: AnnotationFile, stream: IO[bytes]) -> list[Found]:
-    for head in _read_keys(stream) if file.name.lower().endswith(".json") else [stream.read(HEAD_BYTES)]:
-        if names := [name for name in _formats_for(file.name) if format_named(name).recognises(file, head)]:
+def _detect_format(file: AnnotationFile, stream: IO[bytes]) -> list[RecognisedFile]:
+    heads = _read_keys(stream) if file.name.lower().endswith(".json") else [stream.read(HEAD_BYTES)]
+    for head in heads:
+        if names := [name for name in _formats_for(file.name) if import_format(name).recognises(file, head)]:
             return [(file, names[0])]
     return []
 
 
 def _read_keys(stream: IO[bytes]) -> Iterator[bytes]:
-    """Yield the keys of a JSON file whenever there are new ones: one outline may fill any number of bytes."""
-    keys, rest = set[bytes](), b""
-    while stream.tell() < limits.ANNOTATION_BYTES and len(keys) < _MOST_KEYS and (block := stream.read(HEAD_BYTES)):
+    """Yield the keys seen so far in a JSON file, whenever new ones appear. One long outline could fill a fixed head."""
+    keys: set[bytes] = set()
+    rest = b""  # the end of the previous block, in case a key spans two
+    while stream.tell() < limits.ANNOTATION_BYTES and len(keys) < _MAX_KEYS and (block := stream.read(HEAD_BYTES)):
         text = rest + block.replace(b"\0", b"")  # editors on Windows may have saved it as UTF-16
-        if new := set(_KEY.findall(text)) - keys:
-            keys |= new
+        if new_keys := set(_KEY.findall(text)) - keys:
+            keys |= new_keys
             yield b"".join(keys)
         rest = text[-100:]
 
 
 @retry_reads
 def read_drawings(file: AnnotationFile, format_name: str, *, landmarks: bool = False) -> list[Drawing]:
-    """Return all that a file says. With ``landmarks``, formats that have skeletons give single points alone.
+    """Read all drawings of a file. With ``landmarks``, skeletons become single points and other shapes are dropped.
 
     Raises:
         DataError: if it is damaged.
     """
     options = {"landmarks": True} if landmarks and format_name in ("cvat", "coco") else {}
     try:
-        return list(format_named(format_name).read(file, **options))
+        return list(import_format(format_name).read(file, **options))
     except (*_UNREADABLE, MemoryError) as error:
         raise_if_unavailable(error, str(file))
         raise DataError(f"{file} cannot be read ({error}). Export or copy it again.") from error

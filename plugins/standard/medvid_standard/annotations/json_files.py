@@ -1,4 +1,4 @@
-"""What the formats that are JSON share: opening, checks of values, and the names that tools give to uploaded files."""
+"""Helpers of the JSON formats: loading, validation of values, and the names that tools give to uploaded files."""
 
 import base64
 import io
@@ -15,10 +15,10 @@ from PIL import Image
 
 from medvid.media.files import check_limits
 from medvid_core.io.json import parse_json
-from medvid_standard.annotations.files import AnnotationFile, checked
+from medvid_standard.annotations.files import AnnotationFile, report_damage_in
 from medvid_standard.annotations.shapes import Point, Polygon, Size
 
-_FARTHEST = 1e7
+_MAX_MAGNITUDE = 1e7
 
 
 def has_keys(head: bytes, *keys: str) -> bool:
@@ -26,41 +26,41 @@ def has_keys(head: bytes, *keys: str) -> bool:
     return all(re.search(b'"' + key.encode() + rb'"\s*:', head) for key in keys)
 
 
-def load(file: AnnotationFile) -> Any:
+def load_json(file: AnnotationFile) -> Any:
     """Return what a file holds. DataError: it is not JSON."""
-    with checked(file), file.open() as stream:
+    with report_damage_in(file), file.open() as stream:
         content = io.BytesIO()
-        shutil.copyfileobj(stream, content)  # in pieces, which end at the declared size even if that is false
+        shutil.copyfileobj(stream, content)  # in chunks, which end at the declared size even if that is false
         return parse_json(content.getvalue())
 
 
-def number(value: Any) -> float:
+def parse_number(value: Any) -> float:
     """Return a coordinate or another number. ValueError: it is none, or absurdly large."""
-    if isinstance(value, bool) or not isinstance(value, int | float | str) or not abs(float(value)) < _FARTHEST:
+    if isinstance(value, bool) or not isinstance(value, int | float | str) or not abs(float(value)) < _MAX_MAGNITUDE:
         raise ValueError(f"{value!r:.40} is no valid number")
     return float(value)
 
 
-def polygon(points: list[Point]) -> Polygon:
+def make_polygon(points: list[Point]) -> Polygon:
     """Return an outline. ValueError: it has too few points."""
     if len(points) < 3:
         raise ValueError(f"a polygon has only {len(points)} point(s)")
     return Polygon(tuple(points))
 
 
-def size_in(file: AnnotationFile, entry: Mapping[str, Any], height: str, width: str) -> Size | None:
+def read_size(file: AnnotationFile, entry: Mapping[str, Any], height: str, width: str) -> Size | None:
     """Return the size under two keys; None if it is not given. DataError: it exceeds the limits."""
     if not entry.get(height) or not entry.get(width):
         return None
-    size = math.floor(number(entry[height])), math.floor(number(entry[width]))
+    size = math.floor(parse_number(entry[height])), math.floor(parse_number(entry[width]))
     if min(size) < 1:
         raise ValueError(f"the image is said to have {size[1]} x {size[0]} pixels")
     check_limits(f"An image in {file}", *size)
     return size
 
 
-def picture(file: AnnotationFile, text: str) -> Image.Image:
-    """Open a PNG file in base 64. DataError: it exceeds the limits."""
+def decode_png(file: AnnotationFile, text: str) -> Image.Image:
+    """Decode a PNG image from base64. DataError: it exceeds the limits."""
     try:
         image = Image.open(io.BytesIO(base64.b64decode(text)), formats=["PNG"])
         check_limits(f"A mask in {file}", image.height, image.width)
@@ -70,8 +70,8 @@ def picture(file: AnnotationFile, text: str) -> Image.Image:
     return image
 
 
-class Uploads:
-    """Finds the files that Label Studio and Roboflow have renamed, among those in the folder of an export."""
+class UploadNames:
+    """Restores the original names of files that Label Studio or Roboflow renamed, given the folder of an export."""
 
     def __init__(self, file: AnnotationFile) -> None:
         self._folder = file.path.parent
@@ -82,23 +82,23 @@ class Uploads:
 
     @cached_property
     def _by_upload(self) -> dict[str, str]:
-        """Label Studio turns spaces into underscores, and drops other signs."""
+        """The local names by their uploaded form: Label Studio turns spaces into underscores, and drops symbols."""
         return {re.sub(r"[^-\w.]", "", name.replace(" ", "_")): name for name in sorted(self._names)}
 
-    def of_label_studio(self, path: str) -> str:
-        """Return a path as it is if its file is there, else the name that the file had before it was uploaded."""
+    def restore_label_studio_name(self, path: str) -> str:
+        """Return the path unchanged if its file exists, else the name that the file had before it was uploaded."""
         name = PurePosixPath(path).name
-        found = re.fullmatch(r"((?:[0-9a-f]{8}(?:-|__)){1,2})(.+)", name)
-        if not found or name in self._names:
+        match = re.fullmatch(r"((?:[0-9a-f]{8}(?:-|__)){1,2})(.+)", name)
+        if not match or name in self._names:
             return path
-        once = re.sub(r"^[0-9a-f]{8}(-|__)", "", name)
-        for original in (once, found[2]):
+        without_first_prefix = re.sub(r"^[0-9a-f]{8}(-|__)", "", name)
+        for original in (without_first_prefix, match[2]):
             if original in self._names or original in self._by_upload:
                 return original if original in self._names else self._by_upload[original]
-        return once
+        return without_first_prefix
 
-    def of_roboflow(self, path: str) -> str:
-        """The same for names such as ``a_png.rf.HASH.jpg``."""
+    def restore_roboflow_name(self, path: str) -> str:
+        """Return the original name for one such as ``a_png.rf.HASH.jpg``, unless that file exists."""
         name = PurePosixPath(path).name
-        found = re.fullmatch(r"(.+)_([A-Za-z]{3,4})\.rf\.\w+\.\w+", name)
-        return f"{found[1]}.{found[2]}" if found and name not in self._names else path
+        match = re.fullmatch(r"(.+)_([A-Za-z]{3,4})\.rf\.\w+\.\w+", name)
+        return f"{match[1]}.{match[2]}" if match and name not in self._names else path

@@ -1,4 +1,4 @@
-"""labelme: a JSON file for each image, as labelme and the tools derived from it save them."""
+"""Reader of labelme's format, a JSON file for each image, which tools derived from labelme also write."""
 
 import math
 import posixpath
@@ -11,8 +11,15 @@ import numpy as np
 
 from medvid.media.frames import SUFFIXES
 from medvid_standard.annotations.drawings import Drawing, Tag
-from medvid_standard.annotations.files import AnnotationFile, checked
-from medvid_standard.annotations.json_files import has_keys, load, number, picture, polygon, size_in
+from medvid_standard.annotations.files import AnnotationFile, report_damage_in
+from medvid_standard.annotations.json_files import (
+    decode_png,
+    has_keys,
+    load_json,
+    make_polygon,
+    parse_number,
+    read_size,
+)
 from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Geometry, Mask, Point, Shape
 
 _LINES = ("line", "linestrip")
@@ -21,63 +28,69 @@ _EMPTY = "a labelme file without shapes means that its frame shows no object: de
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
     """See `medvid_standard.annotations.files.Format`."""
-    keys = (("shapes", "imagePath"), ("shapes", "label", "points"), ("imageData", "flags"))
-    return any(has_keys(head, *each) for each in keys)
+    key_sets = (("shapes", "imagePath"), ("shapes", "label", "points"), ("imageData", "flags"))
+    return any(has_keys(head, *keys) for keys in key_sets)
 
 
 def read(file: AnnotationFile) -> Iterator[Drawing]:
     """See `medvid_standard.annotations.files.Format`."""
-    data = load(file)
-    with checked(file):
-        image, entries = _image(file, data.get("imagePath") or f"{file.name[:-5]}.png"), list(data["shapes"])
-        size = size_in(file, data, "imageHeight", "imageWidth")
+    data = load_json(file)
+    with report_damage_in(file):
+        image = _find_image_name(file, data.get("imagePath") or f"{file.name[:-5]}.png")
+        entries = list(data["shapes"])
+        size = read_size(file, data, "imageHeight", "imageWidth")
         tags = tuple(Tag(str(name), range(1)) for name, is_set in (data.get("flags") or {}).items() if is_set)
-        empty = not entries and not tags  # flags alone classify the image
-    shapes, notes = [], [_EMPTY] if empty else []
-    for place, entry in enumerate(entries, 1):
-        with checked(file, f"shape {place} of the frame {PurePosixPath(image).name}"):
-            label, group = str(entry["label"]), entry.get("group_id")
+        is_empty = not entries and not tags  # flags alone classify the image
+    shapes = []
+    notes = [_EMPTY] if is_empty else []
+    for shape_number, entry in enumerate(entries, 1):
+        with report_damage_in(file, f"shape {shape_number} of the frame {PurePosixPath(image).name}"):
+            label = str(entry["label"])
+            group = entry.get("group_id")
             if entry.get("shape_type") in _LINES:
                 notes.append(f"the lines of {label!r} enclose no pixels, and are left out")
                 continue
-            shapes.append(Shape(label, _geometry(file, entry), track="" if group is None else str(group)))
-    frames = {0: tuple(shapes)} if shapes or empty else {}
+            shapes.append(Shape(label, _read_geometry(file, entry), track="" if group is None else str(group)))
+    frames = {0: tuple(shapes)} if shapes or is_empty else {}
     drawing = Drawing(file=str(file), image=image, holds_image=bool(data.get("imageData")), size=size)
     yield replace(drawing, frames=frames, tags=tags, notes=tuple(dict.fromkeys(notes)))
 
 
-def _image(file: AnnotationFile, stated: str) -> str:
+def _find_image_name(file: AnnotationFile, image_path: str) -> str:
     """Return the image of a file. labelme pairs them by name, so ``imagePath`` is stale after copying or renaming."""
     if not file.member:
         for suffix in (*SUFFIXES, *map(str.upper, SUFFIXES)):
-            if (beside := file.path.with_suffix(suffix)).is_file():
-                return beside.name
-    return posixpath.normpath(stated.replace("\\", "/"))
+            if (sibling := file.path.with_suffix(suffix)).is_file():
+                return sibling.name
+    return posixpath.normpath(image_path.replace("\\", "/"))
 
 
-def _geometry(file: AnnotationFile, entry: Mapping[str, Any]) -> Geometry:
-    kind, points = entry.get("shape_type") or "polygon", [(number(x), number(y)) for x, y in entry["points"]]
+def _read_geometry(file: AnnotationFile, entry: Mapping[str, Any]) -> Geometry:
+    kind = entry.get("shape_type") or "polygon"
+    points = [(parse_number(x), parse_number(y)) for x, y in entry["points"]]
     match kind, points:
         case "polygon", _:
-            return polygon(points)
+            return make_polygon(points)
         case "rectangle", [_, _] | [_, _, _, _]:
             xs, ys = zip(*points, strict=True)
             return Box(min(xs), min(ys), max(xs), max(ys))
         case "oriented_rectangle" | "rotation", [first, second, third, _]:
-            return _turned(first, second, third)
+            return _box_from_corners(first, second, third)
         case "circle", [centre, rim]:
             return Ellipse(*centre, math.dist(centre, rim), math.dist(centre, rim))
         case "point" | "points", [_, *_]:
             return Clicks(tuple(points))
         case "mask", [(left, top), _]:
-            found = Mask.of(np.asarray(picture(file, entry["mask"]).convert("L")) > 0)
-            return Mask(found.top + int(top), found.left + int(left), found.height, found.width, found.runs)
+            mask = Mask.of(np.asarray(decode_png(file, entry["mask"]).convert("L")) > 0)
+            return Mask(mask.top + int(top), mask.left + int(left), mask.height, mask.width, mask.runs)
     raise ValueError(f"labelme has no shape {kind!r} of {len(points)} point(s)")
 
 
-def _turned(first: Point, second: Point, third: Point) -> Box:
-    """Return the rectangle with these three corners in a row."""
-    x, y = (first[0] + third[0]) / 2, (first[1] + third[1]) / 2
-    across, down = math.dist(first, second) / 2, math.dist(second, third) / 2
+def _box_from_corners(first: Point, second: Point, third: Point) -> Box:
+    """Return the rotated box with these three consecutive corners."""
+    x = (first[0] + third[0]) / 2
+    y = (first[1] + third[1]) / 2
+    half_width = math.dist(first, second) / 2
+    half_height = math.dist(second, third) / 2
     degrees = math.degrees(math.atan2(second[1] - first[1], second[0] - first[0]))
-    return Box(x - across, y - down, x + across, y + down, degrees)
+    return Box(x - half_width, y - half_height, x + half_width, y + half_height, degrees)

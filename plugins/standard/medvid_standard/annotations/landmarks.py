@@ -1,6 +1,6 @@
-"""Make landmarks of the points that were placed in an annotation tool.
+"""Convert the points that were placed in an annotation tool to landmarks.
 
-The pictures of a folder must have one size. A label with several points in one shape is left out. If two kinds of
+The images of a folder must have one size. A label with several points in one shape is skipped. If two kinds of
 skeleton share the name of a point, all points are named after their skeleton, as in ``left-thumb``. Landmarks count
 from the centre of the first pixel, so 0.5 is subtracted from x and y, unless all keypoints of a COCO file are integers.
 """
@@ -21,11 +21,11 @@ WHAT_LANDMARKS_ARE = "Landmarks are skeletons, named keypoints, or single points
 _BY_MODEL = "points that a model has placed are learnt and scored like all others: check them in the annotation tool"
 
 
-def name_landmarks(videos: Sequence[AnnotatedVideo], is_asked_for: bool, notes: list[Note]) -> dict[str, str]:
+def name_landmarks(videos: Sequence[AnnotatedVideo], is_requested: bool, notes: list[Note]) -> dict[str, str]:
     """Return the name of each label's landmark.
 
-    A shape of several clicks, or a negative one, is a prompt. Beside prompts, there are landmarks only if they are
-    asked for or form a skeleton.
+    A shape of several clicks, or a negative click, is a prompt for segmentation. If there are prompts, other points
+    are landmarks only if landmarks were requested or the points form a skeleton.
     """
     shapes = [shape for video in videos for shape in video.drawing.shapes]
     counts = {(shape.label, len(shape.geometry.inside)) for shape in shapes if isinstance(shape.geometry, Clicks)}
@@ -33,7 +33,7 @@ def name_landmarks(videos: Sequence[AnnotatedVideo], is_asked_for: bool, notes: 
     labels = {label for label, _ in counts} - prompts
     if prompts:
         notes.append(f"the label {few(sorted(prompts))} is no landmark, since not all of its shapes are single points")
-    if not labels or (prompts and not is_asked_for and not any(SEPARATOR in label for label in labels)):
+    if not labels or (prompts and not is_requested and not any(SEPARATOR in label for label in labels)):
         return {}
     names = {label: label.rpartition(SEPARATOR)[2] for label in videos[0].drawing.classes if label in labels}
     are_distinct = len(set(names.values())) == len(names)
@@ -42,25 +42,26 @@ def name_landmarks(videos: Sequence[AnnotatedVideo], is_asked_for: bool, notes: 
 
 def add_landmarks(video: AnnotatedVideo, names: Mapping[str, str], interpolated: bool) -> Case:
     """Return the case of a video with its points. DataError: a frame has a point twice, or many lie outside."""
-    where = f"{video.drawing.file}, video {video.case.case_id}"
-    marks, notes = {}, [*video.case.notes, *video.drawing.notes]
+    location = f"{video.drawing.file}, video {video.case.case_id}"
+    points_by_frame = {}
+    notes = [*video.case.notes, *video.drawing.notes]
     for frame, shapes in video.drawing.frames.items():
-        placed: dict[str, Point] = {}
+        frame_points: dict[str, Point] = {}
         for shape in shapes:
             is_wanted = shape.label in names and (interpolated or shape.origin != "interpolated")
             if not is_wanted or not isinstance(shape.geometry, Clicks):
                 continue
             x, y = shape.geometry.inside[0]
             point = x - 0.5, y - 0.5  # shapes count from the corner of the first pixel, landmarks from its centre
-            if placed.setdefault(shape.label, point) != point:
+            if frame_points.setdefault(shape.label, point) != point:
                 raise DataError(
-                    f"{where}: frame {frame} has the point {names[shape.label]!r} twice, as of several individuals, "
+                    f"{location}: frame {frame} has the point {names[shape.label]!r} twice, as of several individuals, "
                     "and medvid follows only one. Keep one, or give them different labels if they look different. To "
                     "make masks of clicks, use medvid-run annotate."
                 )
             if shape.origin == "model" and _BY_MODEL not in notes:
                 notes.append(_BY_MODEL)
-        if placed:
-            marks[frame] = tuple(placed.get(label, (math.nan, math.nan)) for label in names)
-    marks = keep_in_picture(marks, video.size, where, notes)
-    return replace(video.case, points={"points": marks} if marks else {}, notes=tuple(notes))
+        if frame_points:
+            points_by_frame[frame] = tuple(frame_points.get(label, (math.nan, math.nan)) for label in names)
+    points_by_frame = keep_in_picture(points_by_frame, video.size, location, notes)
+    return replace(video.case, points={"points": points_by_frame} if points_by_frame else {}, notes=tuple(notes))

@@ -1,8 +1,8 @@
-"""Tell which video, and which of its frames, an annotation file means by a name.
+"""Match the video and image names in annotation files to the videos and frames on disk.
 
-Tools record the paths of another computer, so names are compared from their end, without ending and ignoring case.
-Among videos that fit equally well, the name of the task decides, then the name and place of the annotation file. If
-nothing does, that is an error. Names only propose the frame of a saved picture: `evidence` goes first.
+Tools record the paths of another computer, so paths are compared from their end, ignoring suffix and case. Among videos
+that match equally well, the name of the task decides, then the name and folder of the annotation file. A remaining tie
+is an error. The frame number in an image's name is only a proposal: the pixel comparison in `evidence` overrules it.
 """
 
 import functools
@@ -24,311 +24,375 @@ from medvid_core.errors import DataError, few
 from medvid_core.remarks import Note, Remark
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.picture_clips import CONTAINERS, UPLOAD_PREFIX, parse_picture_name
+from medvid_standard.annotations.picture_clips import CONTAINERS, UPLOAD_PREFIX, parse_image_name
 from medvid_standard.datasets.masks import mask_numbers
 from medvid_standard.formats import series
 
-Name = tuple[str, ...]
-"""The folders of a path, then its last name without ending."""
+PathParts = tuple[str, ...]
+"""A normalised path: its folders, then its last name without suffix."""
 
 _CVAT_ARCHIVE = re.compile(r"task_(.+?)(?:_annotations|_dataset)?[-_][0-9]{4}(?:_[0-9]{2}){5}[-_].*")
 _CVAT_FRAME = re.compile(r"frame_[0-9]{6}")
-_OF_EXPORTS = frozenset(("annotations", "labels", *CONTAINERS))
-"""Folders inside an export, which is named by the folder above them."""
-_ADDED = re.compile(r"[-_. ](xml|json|zip|nrrd|seg|segmentation|annotations?|label(map)?s?|masks?|gt|cvat|coco)$")
-_BY_PLACE = "the annotation file does not name this video: it was matched by its own name or place"
+_EXPORT_FOLDERS = frozenset(("annotations", "labels", *CONTAINERS))
+"""Generic folders inside an export. The export's name is that of the folder above them."""
+_ANNOTATION_SUFFIX = re.compile(
+    r"[-_. ](xml|json|zip|nrrd|seg|segmentation|annotations?|label(map)?s?|masks?|gt|cvat|coco)$"
+)
+_MATCHED_BY_FILE = "the annotation file does not name this video: it was matched by its own name or place"
 _OTHER_FOLDER = Remark(
     "note", "the annotation file names another folder for this video: it was matched by the file's name"
 )
 
 
 @dataclass(frozen=True)
-class Part:
-    """A drawing with its video.
+class DrawingMatch:
+    """A drawing that has been matched to a video.
 
     Attributes:
-        file: where the drawing is from.
-        drawing: as the file has it.
-        video: the number of its video.
-        frame: for the drawing of an image, the frame that it is.
-        in_name: whether ``frame`` is a number in the image's name, which may count from 1.
+        file: the annotation file.
+        drawing: as read from that file.
+        video: the index of its video.
+        frame: for the drawing of an image, the frame that the image is.
+        is_frame_from_name: whether ``frame`` is still the number in the image's name, which may count from 1.
         notes: what was assumed.
-        picture: the image's file, if it is at hand and its name says that it was saved from the video.
-        on_picture: the same drawing in the clip of pictures that holds this file.
-        compared: whether ``frame`` was found by comparing pictures with the video.
+        image_file: the image file, if it is available and its name suggests that it was saved from the video.
+        image_clip_match: an alternative match of the drawing, to the clip of loose images that contains this file.
+        is_frame_from_pixels: whether ``frame`` was found by comparing pixels with the video.
     """
 
     file: AnnotationFile
     drawing: Drawing
     video: int
     frame: int | None = None
-    in_name: bool = False
+    is_frame_from_name: bool = False
     notes: tuple[Note, ...] = ()
-    picture: AnnotationFile | None = None
-    on_picture: Part | None = None
-    compared: bool = False
+    image_file: AnnotationFile | None = None
+    image_clip_match: DrawingMatch | None = None
+    is_frame_from_pixels: bool = False
 
 
-class Finder:
-    """Finds videos and frames by name.
+class VideoMatcher:
+    """Matches drawings to videos and frames by name.
 
     Args:
         cases: the videos.
         first_frame: the number of a video's first frame in the names of images; -1: 0 or 1, whichever fits.
-        alone: whether these are all the videos that the files can mean.
+        has_all_videos: whether these are all the videos to which the annotation files can refer.
     """
 
-    def __init__(self, cases: Sequence[Case], first_frame: int, *, alone: bool) -> None:
-        self.cases, self.first_frame, self.alone = cases, first_frame, alone
-        self.places = [_name(_origin(case)) for case in cases]
-        self.ids = [_name(case.case_id) for case in cases]
+    def __init__(self, cases: Sequence[Case], first_frame: int, *, has_all_videos: bool) -> None:
+        self.cases = cases
+        self.first_frame = first_frame
+        self.alone = has_all_videos
+        self.paths = [_split_path(_video_path(case)) for case in cases]
+        self.ids = [_split_path(case.case_id) for case in cases]
         self._archives: dict[Path, dict[str, list[str]]] = {}
         self.by_name: dict[str, set[int]] = {}
-        for number, names in enumerate(zip(self.places, self.ids, strict=True)):
+        for video, names in enumerate(zip(self.paths, self.ids, strict=True)):
             for name in filter(None, names):
-                self.by_name.setdefault(name[-1], set()).add(number)
+                self.by_name.setdefault(name[-1], set()).add(video)
 
     @functools.cached_property
-    def _by_image(self) -> dict[Name, list[tuple[int, int, Name]]]:
-        """The name of each file that is one frame, with and without its folder → its video, frame and path."""
-        found: dict[Name, list[tuple[int, int, Name]]] = {}
-        for number, case in enumerate(self.cases):
+    def _by_image(self) -> dict[PathParts, list[tuple[int, int, PathParts]]]:
+        """For each file that is one frame: its name, with and without its folder → its video, frame and path."""
+        frames_by_name: dict[PathParts, list[tuple[int, int, PathParts]]] = {}
+        for video, case in enumerate(self.cases):
             if len(set(paths := case.streams["video"].paths)) == case.frames:
-                for frame, name in enumerate(map(_name, paths)):
+                for frame, name in enumerate(map(_split_path, paths)):
                     for end in {name[-1:], name[-2:]}:
-                        found.setdefault(end, []).append((number, frame, name))
-        return found
+                        frames_by_name.setdefault(end, []).append((video, frame, name))
+        return frames_by_name
 
     @functools.cached_property
     def _by_instance(self) -> dict[str, set[int]]:
-        found: dict[str, set[int]] = {}
-        for number, case in enumerate(self.cases):
+        videos_by_instance: dict[str, set[int]] = {}
+        for video, case in enumerate(self.cases):
             if (source := case.streams["video"]).reader in series.DICOM_READERS:
                 with suppress(DataError):  # the video is then reported as unreadable
                     for frame in series.frames_of(source):
-                        found.setdefault(frame.instance, set()).add(number)
-        return found
+                        videos_by_instance.setdefault(frame.instance, set()).add(video)
+        return videos_by_instance
 
-    def place(self, file: AnnotationFile, drawings: Sequence[Drawing]) -> tuple[list[Part], list[Drawing]]:
-        """Return the drawings of a file with their videos, and those with shapes whose video is not there.
+    def match_drawings(
+        self, file: AnnotationFile, drawings: Sequence[Drawing]
+    ) -> tuple[list[DrawingMatch], list[Drawing]]:
+        """Match the drawings of a file. Return the matches, and the non-blank drawings whose video is missing.
 
         Raises:
-            DataError: if a name fits several videos equally well.
+            DataError: if a name matches several videos equally well.
         """
-        parts, lost = [], []
-        only = len({(each.video, each.task, each.image) for each in drawings if not each.is_blank}) == 1
+        matches = []
+        unmatched = []
+        targets = {(drawing.video, drawing.task, drawing.image) for drawing in drawings if not drawing.is_blank}
         for drawing in drawings:
             try:
-                found = self._parts(file, drawing, only)
+                drawing_matches = self._match_drawing(file, drawing, is_only_target=len(targets) == 1)
             except DataError:
                 if drawing.is_blank:
                     continue
                 raise
-            parts += found
-            if not found and not drawing.is_blank:
-                lost.append(drawing)
-        # if a file has p/1.png and q/2.png, and only the folder p is there, the latter is no frame of it
-        fits = [self._common_folders(part) for part in parts]
-        most: dict[int, int] = {}
-        for part, (common, _) in zip(parts, fits, strict=True):
-            most[part.video] = max(common, most.get(part.video, 0))
-        own = []
-        for part, (common, named) in zip(parts, fits, strict=True):
-            if common >= min(named, most[part.video]):
-                own.append(part)
-            elif not part.drawing.is_blank:
-                lost.append(part.drawing)
-        return own, lost
+            matches += drawing_matches
+            if not drawing_matches and not drawing.is_blank:
+                unmatched.append(drawing)
 
-    def _common_folders(self, part: Part) -> tuple[int, int]:
-        """Return how many of the last folders that a drawing names are its video's, and how many it names."""
-        folders, place = _name(part.drawing.image or part.drawing.video)[:-1], self.places[part.video]
-        return max(_common_end(folders, place), _common_end(folders, place[:-1])), len(folders)
+        # If a file lists p/1.png and q/2.png, and only the folder p exists, then q/2.png is no frame of it.
+        folder_counts = [self._count_common_folders(match) for match in matches]
+        max_common_by_video: dict[int, int] = {}
+        for match, (num_common, _) in zip(matches, folder_counts, strict=True):
+            max_common_by_video[match.video] = max(num_common, max_common_by_video.get(match.video, 0))
+        accepted = []
+        for match, (num_common, num_folders) in zip(matches, folder_counts, strict=True):
+            if num_common >= min(num_folders, max_common_by_video[match.video]):
+                accepted.append(match)
+            elif not match.drawing.is_blank:
+                unmatched.append(match.drawing)
+        return accepted, unmatched
 
-    def _parts(self, file: AnnotationFile, drawing: Drawing, only: bool) -> list[Part]:
+    def _count_common_folders(self, match: DrawingMatch) -> tuple[int, int]:
+        """Return how many trailing folders of a drawing's path equal its video's, and how many folders it has."""
+        folders = _split_path(match.drawing.image or match.drawing.video)[:-1]
+        video_path = self.paths[match.video]
+        return max(_common_suffix_length(folders, video_path), _common_suffix_length(folders, video_path[:-1])), len(
+            folders
+        )
+
+    def _match_drawing(self, file: AnnotationFile, drawing: Drawing, is_only_target: bool) -> list[DrawingMatch]:
+        """Match one drawing. If it is the only one that its file annotates, the file's name and folder count too."""
         if drawing.uids:
             videos = {video for uid in drawing.uids for video in self._by_instance.get(uid, ())}
-            return [Part(file, drawing, video) for video in sorted(videos)]
+            return [DrawingMatch(file, drawing, video) for video in sorted(videos)]
         if drawing.image:
-            return self._of_image(file, drawing)
-        for name in (_name(drawing.video), _name(drawing.task)):
-            if named := self._named(name, file, drawing):
-                return [Part(file, drawing, video, notes=self._notes(name, video)) for video in named]
-        unnamed = not drawing.video
-        if only and (own := self._named_like(file, drawing)):
-            return [Part(file, drawing, video, notes=() if unnamed else (_BY_PLACE,)) for video in own]
-        beside = self._beside(file) if only else []
-        if beside and (unnamed or self.places[beside[0]][-1] == "images"):  # as tools export frames
-            return [Part(file, drawing, beside[0], notes=(Remark("note", _BY_PLACE),))]
+            return self._match_image(file, drawing)
+        for name in (_split_path(drawing.video), _split_path(drawing.task)):
+            if named_videos := self._find_by_name(name, file, drawing):
+                return [
+                    DrawingMatch(file, drawing, video, notes=self._notes_on_match(name, video))
+                    for video in named_videos
+                ]
+        is_unnamed = not drawing.video
+        if is_only_target and (videos_like_file := self._find_by_file_name(file, drawing)):
+            return [
+                DrawingMatch(file, drawing, video, notes=() if is_unnamed else (_MATCHED_BY_FILE,))
+                for video in videos_like_file
+            ]
+        only_video = self._find_only_video(file) if is_only_target else []
+        if only_video and (is_unnamed or self.paths[only_video[0]][-1] == "images"):  # as tools export frames
+            return [DrawingMatch(file, drawing, only_video[0], notes=(Remark("note", _MATCHED_BY_FILE),))]
         return []
 
-    def _of_image(self, file: AnnotationFile, drawing: Drawing) -> list[Part]:
-        """Return the picture's own clip; or, with the picture as evidence, the video that its name leads to."""
-        name = _name(drawing.image)
-        pictures = self._find_pictures(name, file, drawing)
+    def _match_image(self, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
+        """Match an image to the video that its name refers to, or else to the clip of loose images that holds it."""
+        name = _split_path(drawing.image)
+        frame_matches = self._match_frame_files(name, file, drawing)
         video, number = (self._parse_picture_name(name[-1]) if name else None) or (None, None)
-        is_bare = video == "" and _OF_EXPORTS.issuperset(name[:-1])
+        is_only_a_number = video == "" and _EXPORT_FOLDERS.issuperset(name[:-1])
         videos = []
         notes = tuple[Note, ...]()
-        if is_bare:
-            videos = self._named(_name(drawing.task), file, drawing, True) or self._named_like(file, drawing, True)
+        if is_only_a_number:
+            videos = self._find_by_name(_split_path(drawing.task), file, drawing, files_only=True)
+            videos = videos or self._find_by_file_name(file, drawing, files_only=True)
             if videos and file.member and len(name) == 1:  # every export has a frame_000000.png
-                pictures = [each for each in pictures if self.places[each.video][-1:] == self.places[videos[0]][-1:]]
-            if not videos and not pictures:
-                videos = list(filter(self._is_whole, self._beside(file)))
-                notes = (Remark("note", _BY_PLACE),)
+                frame_matches = [
+                    match for match in frame_matches if self.paths[match.video][-1:] == self.paths[videos[0]][-1:]
+                ]
+            if not videos and not frame_matches:
+                videos = list(filter(self._is_video_file, self._find_only_video(file)))
+                notes = (Remark("note", _MATCHED_BY_FILE),)
         elif video is not None:
-            videos = self._named((*name[:-1], *_name(video)), file, drawing, True)
-        picture = self._find_in_archive(name, file) if videos else None
-        if len(pictures) > 1 and not picture:
-            raise self._several(drawing, f"the image {drawing.image}", [each.video for each in pictures])
+            videos = self._find_by_name((*name[:-1], *_split_path(video)), file, drawing, files_only=True)
+        image_file = self._find_in_archive(name, file) if videos else None
+        if len(frame_matches) > 1 and not image_file:
+            raise self._ambiguity_error(drawing, f"the image {drawing.image}", [match.video for match in frame_matches])
         if not videos:
-            return pictures
-        own = pictures[0] if len(pictures) == 1 else None
-        if own and not picture:
-            picture = AnnotationFile(Path(self.cases[own.video].streams["video"].paths[own.frame or 0]))
-        elif not picture:
-            picture = file if drawing.holds_image else self._find_beside(file, drawing, videos[0])
-        return [Part(file, drawing, videos[0], number, in_name=True, notes=notes, picture=picture, on_picture=own)]
+            return frame_matches
+        image_clip_match = frame_matches[0] if len(frame_matches) == 1 else None
+        if image_clip_match and not image_file:
+            image_file = AnnotationFile(
+                Path(self.cases[image_clip_match.video].streams["video"].paths[image_clip_match.frame or 0])
+            )
+        elif not image_file:
+            image_file = file if drawing.holds_image else self._find_beside(file, drawing, videos[0])
+        return [
+            DrawingMatch(
+                file,
+                drawing,
+                videos[0],
+                number,
+                is_frame_from_name=True,
+                notes=notes,
+                image_file=image_file,
+                image_clip_match=image_clip_match,
+            )
+        ]
 
     def _parse_picture_name(self, name: str) -> tuple[str, int] | None:
-        """Return its video and number. What looks like the prefix of an upload may be part of the video's name."""
-        whole = parse_picture_name(name)
-        is_known = whole and not self.by_name.keys().isdisjoint(_name(whole[0]))
-        return whole if is_known else parse_picture_name(UPLOAD_PREFIX.sub("", name))
+        """Return the video and frame number in an image's name. An apparent upload prefix may belong to the name."""
+        parsed = parse_image_name(name)
+        is_known = parsed and not self.by_name.keys().isdisjoint(_split_path(parsed[0]))
+        return parsed if is_known else parse_image_name(UPLOAD_PREFIX.sub("", name))
 
     def _find_beside(self, file: AnnotationFile, drawing: Drawing, video: int) -> AnnotationFile | None:
-        """Return a picture that is part of no clip, because it lies among videos."""
-        folders = file.path.parent, Path(_origin(self.cases[video])).parent
+        """Find an image beside the annotation file or the video. Such an image belongs to no clip."""
+        folders = file.path.parent, Path(_video_path(self.cases[video])).parent
         paths = (folder / drawing.image.replace("\\", "/").rpartition("/")[2] for folder in folders)
         return next((AnnotationFile(path) for path in paths if os.path.isfile(path)), None)
 
-    def _find_pictures(self, name: Name, file: AnnotationFile, drawing: Drawing) -> list[Part]:
-        """Return the frames of folders whose files fit the name of an image best."""
-        near = (_name(drawing.task), _folder(file), _name(str(file.path))[:-1])
-        likely = [name[-2:]] if len(name) > 1 else [(*each[-1:], *name) for each in near]
-        # all folders may have a 0001.png, and are compared only if the likely ones have none
-        ends = [*(end for end in likely if len(end) > 1), name[-1:]]
-        files = next((self._by_image[end] for end in ends if end in self._by_image), [])
-        best = [files[each] for each in _best([self._rank(name, path, v, file, drawing) for v, _, path in files])]
-        return [
-            Part(
-                file, drawing, video, frame, notes=(_OTHER_FOLDER,) if _common_end(name, path) == 1 < len(name) else ()
-            )
-            for video, frame, path in best
-        ]
+    def _match_frame_files(self, name: PathParts, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
+        """Return the frames, in folders of frames, whose files best match the name of an image."""
+        if len(name) > 1:
+            likely_endings = [name[-2:]]
+        else:
+            nearby_paths = (_split_path(drawing.task), _folders_of(file), _split_path(str(file.path))[:-1])
+            likely_endings = [(*path[-1:], *name) for path in nearby_paths]
+        # Every folder may have a 0001.png, so all are compared only if the likely ones have none.
+        endings = [*(ending for ending in likely_endings if len(ending) > 1), name[-1:]]
+        frame_files = next((self._by_image[ending] for ending in endings if ending in self._by_image), [])
+        ranks = [self._rank(name, path, video, file, drawing) for video, _, path in frame_files]
+        matches = []
+        for index in _indices_of_best(ranks):
+            video, frame, path = frame_files[index]
+            is_other_folder = len(name) > 1 and _common_suffix_length(name, path) == 1
+            matches.append(DrawingMatch(file, drawing, video, frame, notes=(_OTHER_FOLDER,) if is_other_folder else ()))
+        return matches
 
-    def _find_in_archive(self, name: Name, file: AnnotationFile) -> AnnotationFile | None:
-        """Return the one picture of this name that was exported into the same archive as the annotations."""
+    def _find_in_archive(self, name: PathParts, file: AnnotationFile) -> AnnotationFile | None:
+        """Return the one image of this name that was exported into the same archive as the annotations."""
         if file.member and file.path not in self._archives:
-            pictures = self._archives[file.path] = {}
+            members_by_name = self._archives[file.path] = {}
             with zipfile.ZipFile(file.path) as archive:
-                for member in (each for each in archive.namelist() if each.lower().endswith(SUFFIXES)):
-                    pictures.setdefault(_name(member)[-1], []).append(member)
-        members, folder = self._archives.get(file.path, {}).get(name[-1], []), _name(file.member)[:-1]
-        best = _best([(_common_end(name, path), _common_end(folder[::-1], path[::-1])) for path in map(_name, members)])
+                for member in archive.namelist():
+                    if member.lower().endswith(SUFFIXES):
+                        members_by_name.setdefault(_split_path(member)[-1], []).append(member)
+        members = self._archives.get(file.path, {}).get(name[-1], [])
+        folder = _split_path(file.member)[:-1]
+        best = _indices_of_best(
+            [
+                (_common_suffix_length(name, path), _common_suffix_length(folder[::-1], path[::-1]))
+                for path in map(_split_path, members)
+            ]
+        )
         return AnnotationFile(file.path, members[best[0]]) if len(best) == 1 else None
 
-    def _is_whole(self, video: int) -> bool:
-        """Whether the frames of a video are no images with names of their own."""
+    def _is_video_file(self, video: int) -> bool:
+        """Whether a video is anything but a folder of image files."""
         return self.cases[video].streams["video"].reader != "frames"
 
-    def _named(self, name: Name, file: AnnotationFile, drawing: Drawing, whole: bool = False) -> list[int]:
-        """Return the video of this name; for a volume of masks, which places itself, all the slices of that file.
+    def _find_by_name(
+        self, name: PathParts, file: AnnotationFile, drawing: Drawing, files_only: bool = False
+    ) -> list[int]:
+        """Return the video of this name; for an NRRD mask, which is matched by position, all slices of that file.
 
-        With ``whole``, folders of frames do not count.
+        With ``files_only``, folders of frames are excluded.
         """
-        videos = [v for v in sorted(self.by_name.get(name[-1], ())) if not whole or self._is_whole(v)] if name else []
+        videos = sorted(self.by_name.get(name[-1], ())) if name else []
+        if files_only:
+            videos = list(filter(self._is_video_file, videos))
         ranks = [
-            max(self._rank(name, path, v, file, drawing) for path in (self.places[v], self.ids[v])) for v in videos
+            max(self._rank(name, path, video, file, drawing) for path in (self.paths[video], self.ids[video]))
+            for video in videos
         ]
-        best = [videos[each] for each in _best(ranks)]
-        is_stack = len({self.places[video] for video in best}) == 1 and file.name.lower().endswith(".nrrd")
+        best = [videos[index] for index in _indices_of_best(ranks)]
+        is_stack = len({self.paths[video] for video in best}) == 1 and file.name.lower().endswith(".nrrd")
         if len(best) > 1 and not is_stack:
-            raise self._several(drawing, f"the video {'/'.join(name)}", best)
+            raise self._ambiguity_error(drawing, f"the video {'/'.join(name)}", best)
         return best
 
-    def _named_like(self, file: AnnotationFile, drawing: Drawing, whole: bool = False) -> list[int]:
+    def _find_by_file_name(self, file: AnnotationFile, drawing: Drawing, files_only: bool = False) -> list[int]:
         """Return the video after which an annotation file, its archive or a folder of its export is named."""
-        above = next((folder.name for folder in file.path.parents if folder.name.lower() not in _OF_EXPORTS), "")
-        for own in (file.name, *_name(file.member)[-2::-1], file.path.name, file.path.parent.name, above):
-            name = "".join(_name(own))
+        export_name = next(
+            (folder.name for folder in file.path.parents if folder.name.lower() not in _EXPORT_FOLDERS), ""
+        )
+        for candidate in (
+            file.name,
+            *_split_path(file.member)[-2::-1],
+            file.path.name,
+            file.path.parent.name,
+            export_name,
+        ):
+            name = "".join(_split_path(candidate))
             if name not in self.by_name and (exported := _CVAT_ARCHIVE.fullmatch(name)):
-                name = "".join(_name(exported[1]))
-            while name not in self.by_name and (added := _ADDED.search(name)):
-                name = "".join(_name(name[: added.start()]))
-            if videos := self._named((name,), file, drawing, whole):
+                name = "".join(_split_path(exported[1]))
+            while name not in self.by_name and (suffix := _ANNOTATION_SUFFIX.search(name)):
+                name = "".join(_split_path(name[: suffix.start()]))
+            if videos := self._find_by_name((name,), file, drawing, files_only):
                 return videos
         return []
 
-    def _beside(self, file: AnnotationFile) -> list[int]:
+    def _find_only_video(self, file: AnnotationFile) -> list[int]:
         """Return the only video in the folder of an annotation file or, if none is there, the only one of all."""
-        folder = _name(str(file.path))[:-1]
-        videos = [video for video, place in enumerate(self.places) if place[: len(folder)] == folder]
+        folder = _split_path(str(file.path))[:-1]
+        videos = [video for video, path in enumerate(self.paths) if path[: len(folder)] == folder]
         videos = videos or list(range(len(self.cases)))
         return videos if self.alone and len(videos) == 1 else []
 
-    def _rank(self, name: Name, path: Name, video: int, file: AnnotationFile, drawing: Drawing) -> tuple[int, ...]:
-        """Return how well a name fits the path of a video or frame: more is better."""
-        folder, task = _folder(file), _name(drawing.task)
-        own = _name(file.path.stem)
+    def _rank(
+        self, name: PathParts, path: PathParts, video: int, file: AnnotationFile, drawing: Drawing
+    ) -> tuple[int, ...]:
+        """Return a sort key for how well a name matches the path of a video or frame; larger is better."""
+        folder = _folders_of(file)
+        task = _split_path(drawing.task)
+        file_name = _split_path(file.path.stem)
+        video_paths = (self.ids[video], self.paths[video], self.paths[video][:-1])
         return (
-            _common_end(name, path),
-            max(_common_end(task, each) for each in (self.ids[video], self.places[video], self.places[video][:-1])),
-            self._is_whole(video),  # rather than the pictures that were saved from it
-            max(_common_end((*folder, *name), path), _common_end((*own, *name), path)),
-            _common_end(folder[::-1], path[::-1]),
+            _common_suffix_length(name, path),
+            max(_common_suffix_length(task, video_path) for video_path in video_paths),
+            self._is_video_file(video),  # prefer a video to the images that were saved from it
+            max(_common_suffix_length((*folder, *name), path), _common_suffix_length((*file_name, *name), path)),
+            _common_suffix_length(folder[::-1], path[::-1]),  # the common prefix
         )
 
-    def _notes(self, name: Name, video: int) -> tuple[Note, ...]:
-        fits = max(_common_end(name, self.places[video]), _common_end(name, self.ids[video]))
-        return (_OTHER_FOLDER,) if fits == 1 < len(name) else ()
+    def _notes_on_match(self, name: PathParts, video: int) -> tuple[Note, ...]:
+        num_common = max(_common_suffix_length(name, self.paths[video]), _common_suffix_length(name, self.ids[video]))
+        return (_OTHER_FOLDER,) if num_common == 1 < len(name) else ()
 
-    def _several(self, drawing: Drawing, what: str, videos: Sequence[int]) -> DataError:
+    def _ambiguity_error(self, drawing: Drawing, subject: str, videos: Sequence[int]) -> DataError:
         return DataError(
-            f"{drawing.file}: {what} may belong to any of {few([self.cases[video].case_id for video in videos])}. Put "
-            "the file into the folder of its video, or name it after that folder."
+            f"{drawing.file}: {subject} may belong to any of {few([self.cases[video].case_id for video in videos])}. "
+            "Put the file into the folder of its video, or name it after that folder."
         )
 
-    def counted_from(self, parts: Sequence[Part]) -> int | None:
+    def detect_first_number(self, matches: Sequence[DrawingMatch]) -> int | None:
         """Return 0 or 1 if only counting from there fits the names of the images of one video; else None."""
-        numbers = [part.frame for part in parts if part.in_name and part.frame is not None]
-        return mask_numbers.first_frame(numbers, self.cases[parts[0].video].frames) if numbers else None
+        numbers = [match.frame for match in matches if match.is_frame_from_name and match.frame is not None]
+        return mask_numbers.first_frame(numbers, self.cases[matches[0].video].frames) if numbers else None
 
-    def numbered(self, parts: Sequence[Part], usual: int | None) -> list[Part]:
-        """Return the parts of one video, with the numbers in the names of images turned into frames from 0.
+    def resolve_frame_numbers(self, matches: Sequence[DrawingMatch], default_first: int | None) -> list[DrawingMatch]:
+        """Convert the numbers in the image names of one video's matches to frame indices from 0.
 
-        Where they may count from 0 or from 1, they count from ``usual``, as those of the other videos do.
+        If they may count from 0 or from 1, they count from ``default_first``, as those of the other videos do.
 
         Raises:
-            DataError: if the images may be every Nth frame, numbered anew.
+            DataError: if the images may be every Nth frame, renumbered.
         """
-        drawn = [part for part in parts if part.in_name and not part.drawing.is_blank]
-        first = self.first_frame if self.first_frame >= 0 else self.counted_from(parts)
-        first = usual if first is None else first
-        notes = tuple[Note, ...]()
-        if drawn and first is None and (new := NewData.get_current()):
-            first = new.inherit("mask_first_frame").get("mask_first_frame")
-        if drawn and self.first_frame < 0:
-            case, numbers = self.cases[drawn[0].video], {part.frame or 0 for part in parts if part.in_name}
-            is_cvats = all(_CVAT_FRAME.fullmatch(_name(part.drawing.image)[-1]) for part in drawn)
-            if mask_numbers.may_be_renumbered(numbers, case.frames) and not (is_cvats and first == 0):
+        annotated = [match for match in matches if match.is_frame_from_name and not match.drawing.is_blank]
+        first = self.first_frame if self.first_frame >= 0 else self.detect_first_number(matches)
+        if first is None:
+            first = default_first
+        notes: tuple[Note, ...] = ()
+        if annotated and first is None and (new_data := NewData.get_current()):
+            first = new_data.inherit("mask_first_frame").get("mask_first_frame")
+        if annotated and self.first_frame < 0:
+            case = self.cases[annotated[0].video]
+            numbers = {match.frame or 0 for match in matches if match.is_frame_from_name}
+            has_cvat_names = all(_CVAT_FRAME.fullmatch(_split_path(match.drawing.image)[-1]) for match in annotated)
+            if mask_numbers.may_be_renumbered(numbers, case.frames) and not (has_cvat_names and first == 0):
                 raise DataError(
-                    f"{drawn[0].file}: {drawn[0].drawing.image} and the other images are numbered without a gap, and "
-                    f"are too few to be the frames of {case.case_id}. If only every Nth frame was saved, put the "
-                    "pictures beside the video. If they are its first frames, set "
+                    f"{annotated[0].file}: {annotated[0].drawing.image} and the other images are numbered without a "
+                    f"gap, and are too few to be the frames of {case.case_id}. If only every Nth frame was saved, put "
+                    "the pictures beside the video. If they are its first frames, set "
                     f"dataset.mask_first_frame={min(numbers)}."
                 )
             notes = (mask_numbers.COUNTED_FROM_0,) if first is None else ()
-        return [
-            replace(part, frame=part.frame - (first or 0), notes=(*part.notes, *notes))
-            if part.in_name and part.frame is not None
-            else part
-            for part in parts
-        ]
+        resolved = []
+        for match in matches:
+            if match.is_frame_from_name and match.frame is not None:
+                resolved.append(replace(match, frame=match.frame - (first or 0), notes=(*match.notes, *notes)))
+            else:
+                resolved.append(match)
+        return resolved
 
 
-def _origin(case: Case) -> str:
+def _video_path(case: Case) -> str:
     """Return the one file of a video, or the folder of its files."""
     source = case.streams["video"]
     is_file = len(set(source.paths)) == 1 and source.reader != "frames"
@@ -336,7 +400,7 @@ def _origin(case: Case) -> str:
 
 
 @functools.lru_cache(maxsize=64)
-def _name(text: str) -> Name:
+def _split_path(text: str) -> PathParts:
     """Split a path of any system, or a URL."""
     text = unquote(text.partition("?")[0]) if "://" in text else text
     parts = [part for part in re.split(r"[\\/]", unicodedata.normalize("NFC", text).casefold()) if part.strip(".")]
@@ -344,16 +408,19 @@ def _name(text: str) -> Name:
 
 
 @functools.lru_cache(maxsize=1)
-def _folder(file: AnnotationFile) -> Name:
+def _folders_of(file: AnnotationFile) -> PathParts:
     """Return the folders of a file, with those inside its archive."""
-    return (*_name(str(file.path))[:-1], *_name(file.member)[:-1])
+    return (*_split_path(str(file.path))[:-1], *_split_path(file.member)[:-1])
 
 
-def _common_end(one: Name, other: Name) -> int:
-    pairs = enumerate(zip(reversed(one), reversed(other), strict=False))
-    return next((count for count, (ours, theirs) in pairs if ours != theirs), min(len(one), len(other)))
+def _common_suffix_length(first: PathParts, second: PathParts) -> int:
+    """Return the number of trailing components that two paths share."""
+    for count, (first_name, second_name) in enumerate(zip(reversed(first), reversed(second), strict=False)):
+        if first_name != second_name:
+            return count
+    return min(len(first), len(second))
 
 
-def _best(ranks: Sequence[tuple[int, ...]]) -> list[int]:
-    top = max(ranks, default=())
-    return [number for number, rank in enumerate(ranks) if rank == top]
+def _indices_of_best(ranks: Sequence[tuple[int, ...]]) -> list[int]:
+    best_rank = max(ranks, default=())
+    return [index for index, rank in enumerate(ranks) if rank == best_rank]

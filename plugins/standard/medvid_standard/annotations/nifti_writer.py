@@ -1,4 +1,4 @@
-"""``predict --format nifti``: masks that a viewer lays over their NIfTI cine."""
+"""``predict --format nifti``: masks that a viewer can overlay on their NIfTI cine."""
 
 from typing import Any
 
@@ -22,19 +22,21 @@ class NiftiWriter:
     def __init__(self, request: Request) -> None:
         self.request = request
         mask_classes(request, "nifti")
-        if others := [case.case_id for case, _ in request.cases if not _is_nifti(case)]:
+        if other_case_ids := [case.case_id for case, _ in request.cases if not _is_nifti(case)]:
             raise ConfigError(
-                f"--format nifti takes its geometry from a NIfTI cine, and these videos are none: {few(others)}. Use "
-                "--format seg-nrrd, which also writes the frames as a volume."
+                "--format nifti takes its geometry from a NIfTI cine, and these videos are none: "
+                f"{few(other_case_ids)}. Use --format seg-nrrd, which also writes the frames as a volume."
             )
 
     def write(self, predicted: Predicted) -> None:
         """Write the masks with the cine's shape and position. The header is new, so it names no patient."""
         source = predicted.case.streams["video"]
         cine: Any = nibabel.load(source.paths[0])
-        shape, to_slice = list(cine.shape), np.eye(4)
+        shape = list(cine.shape)
+        to_slice = np.eye(4)
         if source.reader == SLICE_READER:
-            shape[2], to_slice[2, 3] = 1, source.options[0]
+            shape[2] = 1
+            to_slice[2, 3] = source.options[0]
         masks = type(cine)(np.stack(list(map(read_mask, predicted.masks))).T.reshape(shape), None)
         for name in ("pixdim", "xyzt_units", "toffset"):
             masks.header[name] = cine.header[name]
@@ -49,7 +51,7 @@ class NiftiWriter:
         nibabel.save(masks, predicted.folder / FILE)
 
     def finish(self) -> None:
-        """Say how the files are opened."""
+        """Report how to open the files."""
         self.request.progress.say(f"nifti    open {FILE} as a segmentation of its cine; masks.json names the classes")
 
 

@@ -1,4 +1,4 @@
-"""Make masks of the outlines that were drawn in an annotation tool. Their pixels are drawn when they are read."""
+"""Convert annotated outlines to segmentation masks. They are rasterised when they are read."""
 
 import hashlib
 from collections.abc import Mapping, Sequence
@@ -23,7 +23,7 @@ _BOXES = "frames with a box or clicks in place of an outline are unlabelled: med
 
 @dataclass(frozen=True)
 class Outlines(Digested):
-    """The options of a source of drawn masks.
+    """Reader options for masks that are rasterised from outlines.
 
     Attributes:
         drawing: the outlines of the labelled frames, with the size of the video and all classes from the background.
@@ -40,7 +40,7 @@ def choose_classes(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, 
     """
     shapes = [shape for video in videos for shape in video.drawing.shapes]
     declared = videos[0].drawing.classes if videos else ()
-    drawn = {shape.label for shape in shapes}
+    annotated_labels = {shape.label for shape in shapes}
     with_outline = {shape.label for shape in shapes if shape.is_outline}
     outlined = [label for label in declared if label in with_outline]
     has_frames = any(video.drawing.frames for video in videos)
@@ -49,45 +49,47 @@ def choose_classes(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, 
             f"The annotations of {listing.root} are boxes or clicks, and training needs masks or landmarks. "
             f"{WHAT_LANDMARKS_ARE} Make masks with: medvid-run annotate {quoted(listing.root)}"
         )
-    new = NewData.get_current()
-    if new and has_frames and not shapes:  # a model may be tested on frames that were all marked as empty
-        return {name: name for name in declared or new.list_classes("segmentation") if name != BACKGROUND}
+    new_data = NewData.get_current()
+    if new_data and has_frames and not shapes:  # a model may be tested on frames that were all marked as empty
+        return {name: name for name in declared or new_data.list_classes("segmentation") if name != BACKGROUND}
     if not declared or (listing.notes and not has_frames):
-        found = "; ".join(map(str, listing.notes))
-        why = f"This was found: {found}" if found else "Name the exported file with dataset.annotations=PATH"
-        raise DataError(f"No outline or label was drawn on the videos at {listing.root}. {why}.")
+        notes_text = "; ".join(map(str, listing.notes))
+        advice = (
+            f"This was found: {notes_text}" if notes_text else "Name the exported file with dataset.annotations=PATH"
+        )
+        raise DataError(f"No outline or label was drawn on the videos at {listing.root}. {advice}.")
 
-    class_of = map_asked_labels(config, declared, outlined)
+    class_of = map_requested_labels(config, declared, outlined)
     if not class_of and not config.mask_nonzero:
-        class_of = {label: label for label in declared if label in outlined or label not in drawn}
+        class_of = {label: label for label in declared if label in outlined or label not in annotated_labels}
         if unused := [label for label in class_of if label not in outlined]:
             listing.inform(f"nothing was outlined for the label {few(unused)}: choose with dataset.classes=[…]")
-        if boxed := [label for label in declared if label not in class_of]:
-            listing.inform(f"the label {few(boxed)} has boxes or clicks only, and is no class of the masks")
+        if box_only_labels := [label for label in declared if label not in class_of]:
+            listing.inform(f"the label {few(box_only_labels)} has boxes or clicks only, and is no class of the masks")
     if len(set(class_of.values())) >= UNLABELLED:
         raise ConfigError(f"Masks hold {UNLABELLED - 1} labels at most, not {len(class_of)}. Set dataset.classes=[…].")
     return class_of
 
 
-def map_asked_labels(config: AnnotationsConfig, declared: Sequence[str], used: Sequence[str]) -> dict[str, str]:
-    """Return the labels that the settings ask for, each with the name of its class; nothing if they ask for none."""
-    asked = [name for name in config.classes if name.lower() != BACKGROUND]
+def map_requested_labels(config: AnnotationsConfig, declared: Sequence[str], used: Sequence[str]) -> dict[str, str]:
+    """Return the labels that the settings request, each with the name of its class; empty if they request none."""
+    requested = [name for name in config.classes if name.lower() != BACKGROUND]
     if config.mask_nonzero:
-        if len(asked) > 1:
+        if len(requested) > 1:
             raise ConfigError("dataset.mask_nonzero=true makes one class of all labels: give dataset.classes one name.")
-        names = asked or used
+        names = requested or used
         return dict.fromkeys(used, names[0] if len(names) == 1 else "foreground")
-    for name in asked:
+    for name in requested:
         if declared and name not in declared:
             raise ConfigError(
                 f"dataset.classes: the files have no label {name!r}, but {few(declared, 20)}."
                 f"{did_you_mean(name, declared)}"
             )
-    return {name: name for name in asked}
+    return {name: name for name in requested}
 
 
 def drop_incomplete_outlines(drawing: Drawing, class_of: Mapping[str, str]) -> Drawing:
-    """Drop the outlines of frames on which a label has only a box; once labels are merged, that cannot be told."""
+    """Drop the outlines of frames on which a label has only a box. Call this before merging labels, which hides it."""
     frames = dict(drawing.frames)
     for frame, shapes in drawing.frames.items():
         outlined = {shape.label for shape in shapes if shape.is_outline}
@@ -104,23 +106,25 @@ def select_shapes(drawing: Drawing, class_of: Mapping[str, str], config: Annotat
         if frame in drawing.ended and drawing.ended[frame].isdisjoint(class_of) and config.mask_empty != "absent":
             continue  # only the tracks of other labels end here
         # The outline of a label that is not used still hides what lies behind it.
-        used = (shape for shape in shapes if shape.label in class_of or shape.is_outline)
-        kept = tuple(replace(shape, label=names.get(shape.label, BACKGROUND)) for shape in used)
-        if _is_labelled(kept, was_marked_empty=not shapes, config=config):
-            frames[frame] = kept
+        relevant_shapes = (shape for shape in shapes if shape.label in class_of or shape.is_outline)
+        renamed_shapes = tuple(replace(shape, label=names.get(shape.label, BACKGROUND)) for shape in relevant_shapes)
+        if _is_labelled(renamed_shapes, was_marked_empty=not shapes, config=config):
+            frames[frame] = renamed_shapes
     selected = replace(drawing, frames=frames)
     if config.mask_empty != "absent" or not selected.outlined:
         return selected
-    undrawn = [frame for frame in drawing.list_seen_frames() if frame not in drawing.frames]
-    by_model = undrawn if selected.outlined == selected.model_labelled else ()
+    unannotated_frames = [frame for frame in drawing.list_seen_frames() if frame not in drawing.frames]
+    by_model = unannotated_frames if selected.outlined == selected.model_labelled else ()
     return replace(
-        drawing, frames={**dict.fromkeys(undrawn, ()), **frames}, empty_by_model=drawing.empty_by_model.union(by_model)
+        drawing,
+        frames={**dict.fromkeys(unannotated_frames, ()), **frames},
+        empty_by_model=drawing.empty_by_model.union(by_model),
     )
 
 
 def _is_labelled(shapes: Sequence[Shape], was_marked_empty: bool, config: AnnotationsConfig) -> bool:
-    """Whether the selected shapes of a frame say what it shows."""
-    if shapes and all(shape.label == IGNORE for shape in shapes):  # nobody has said what the other pixels show
+    """Whether the selected shapes of a frame make it a labelled frame."""
+    if shapes and all(shape.label == IGNORE for shape in shapes):  # the other pixels are unknown too
         return False
     objects = [shape for shape in shapes if shape.label not in NO_CLASSES]
     if not config.interpolated and any(shape.origin == "interpolated" for shape in objects or shapes):
@@ -135,10 +139,10 @@ def list_untracked_classes(drawing: Drawing) -> list[str]:
     frames = [drawing.frames[frame] for frame in drawing.outlined]
     objects = [[shape for shape in shapes if shape.label not in NO_CLASSES] for shapes in frames]
     interpolated = [shapes for shapes in objects if any(shape.origin == "interpolated" for shape in shapes)]
-    shown = [{shape.label for shape in shapes} for shapes in interpolated]
+    interpolated_labels = [{shape.label for shape in shapes} for shapes in interpolated]
     used = {shape.label for shapes in objects for shape in shapes}
     tracked = {shape.label for shapes in objects for shape in shapes if shape.track}
-    return sorted(label for label in used - tracked if any(label not in labels for labels in shown))
+    return sorted(label for label in used - tracked if any(label not in labels for labels in interpolated_labels))
 
 
 def add_masks(case: Case, drawing: Drawing, classes: tuple[str, ...]) -> Case:
@@ -171,9 +175,9 @@ def read_drawn(source: Source, frames: Sequence[int]) -> Array:
     drawing: Drawing = source.options.drawing
     size = drawing.size or (0, 0)
     masks = np.full((len(frames), *size), UNLABELLED, np.uint8)
-    for place, frame in enumerate(frames):
+    for index, frame in enumerate(frames):
         if frame in drawing.frames:
-            masks[place] = drawing.mask(frame, size, drawing.classes)
+            masks[index] = drawing.mask(frame, size, drawing.classes)
     return masks
 
 

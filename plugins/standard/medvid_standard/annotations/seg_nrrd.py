@@ -1,4 +1,4 @@
-"""3D Slicer's .seg.nrrd files and label maps, with time as their third axis or as the axis of a sequence."""
+"""Read 3D Slicer's .seg.nrrd files and label maps, with time as their third axis or as the axis of a sequence."""
 
 import functools
 import re
@@ -12,7 +12,7 @@ from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.shapes import Mask, Shape, Size
+from medvid_standard.annotations.shapes import Mask, Origin, Shape, Size
 from medvid_standard.datasets.masks.mask_nrrd import grid_of, place_nrrd
 from medvid_standard.formats import nrrd
 from medvid_standard.formats.nrrd_segments import labelled, segments, time_axis
@@ -21,7 +21,9 @@ from medvid_standard.formats.nrrd_storage import Header, header
 VIDEO_TAG = "medvid.Video"
 """A tag of predicted segments: the name of their case."""
 
-_ENDING = re.compile(r"(?:[-_. ](?:label(?:map)?s?|masks?|gt|seg(?:mentation)?))*(?:\.seq)?(?:\.seg)?\.nrrd$", re.I)
+_MASK_SUFFIX = re.compile(
+    r"(?:[-_. ](?:label(?:map)?s?|masks?|gt|seg(?:mentation)?))*(?:\.seq)?(?:\.seg)?\.nrrd$", re.I
+)
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
@@ -33,20 +35,21 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
     """See `medvid_standard.annotations.files.Format`."""
     if file.member:
         raise DataError(f"{file} is in an archive, from which 3D Slicer's files are not read. Unpack it.")
-    found, name = header(str(file.path)), _ENDING.sub("", file.name)
-    listed = segments(found)
-    base = Drawing(file=str(file), classes=tuple(dict.fromkeys(segment.name for segment in listed)))
-    if found.sizes == (1, 1, 1):  # how Slicer saves a segmentation without pixels
+    file_header = header(str(file.path))
+    name = _MASK_SUFFIX.sub("", file.name)
+    segment_list = segments(file_header)
+    base = Drawing(file=str(file), classes=tuple(dict.fromkeys(segment.name for segment in segment_list)))
+    if file_header.sizes == (1, 1, 1):  # how Slicer saves a segmentation without pixels
         return
-    video = unquote(listed[0].tags.get(VIDEO_TAG, "")) if listed else ""
+    video = unquote(segment_list[0].tags.get(VIDEO_TAG, "")) if segment_list else ""
     if file.name == f"{file_stem(video)}.seg.nrrd":  # under another name, it may have served as a template
         base = replace(base, video=video)
-    lengths = grid_of(found).lengths
-    if not base.video and lengths and lengths[2] == 1 and time_axis(found) is None and re.search(r"\d$", name):
+    lengths = grid_of(file_header).lengths
+    if not base.video and lengths and lengths[2] == 1 and time_axis(file_header) is None and re.search(r"\d$", name):
         size = lengths[1], lengths[0]
-        yield _drawn(replace(base, image=f"{name}.png"), found, Source(reader="frames", paths=()), 1, size)
+        yield _read_masks(replace(base, image=f"{name}.png"), file_header, Source(reader="frames", paths=()), 1, size)
     else:
-        yield replace(base, fit=functools.partial(_on_video, base, str(file.path)))
+        yield replace(base, fit=functools.partial(_fit_to_video, base, str(file.path)))
 
 
 def file_stem(case_id: str) -> str:
@@ -54,18 +57,21 @@ def file_stem(case_id: str) -> str:
     return safe_names([case_id.rpartition("/")[2]])[0]
 
 
-def _on_video(base: Drawing, path: str, case: Case) -> Drawing:
+def _fit_to_video(base: Drawing, path: str, case: Case) -> Drawing:
     video = case.streams["video"]
-    return _drawn(base, header(path), video, case.frames, image_size(video))
+    return _read_masks(base, header(path), video, case.frames, image_size(video))
 
 
-def _drawn(base: Drawing, found: Header, video: Source, count: int, size: Size) -> Drawing:
-    frames, empty = {}, set()
-    for frame, areas, by_model in labelled(found, place_nrrd(found, video, count, size), count):
+def _read_masks(base: Drawing, file_header: Header, video: Source, num_frames: int, size: Size) -> Drawing:
+    frames = {}
+    empty = set()
+    placement = place_nrrd(file_header, video, num_frames, size)
+    for frame, masks, is_predicted in labelled(file_header, placement, num_frames):
+        origin: Origin = "model" if is_predicted else "drawn"
         frames[frame] = tuple(
-            Shape(one.name, Mask.of(inside), track=f"{one.layer}-{one.value}", origin="model" if by_model else "drawn")
-            for one, inside in areas
+            Shape(segment.name, Mask.of(mask), track=f"{segment.layer}-{segment.value}", origin=origin)
+            for segment, mask in masks
         )
-        if by_model and not areas:
+        if is_predicted and not masks:
             empty.add(frame)
     return replace(base, size=size, frames=frames, empty_by_model=frozenset(empty))

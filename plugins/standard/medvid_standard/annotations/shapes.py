@@ -1,6 +1,6 @@
-"""The shapes that people draw, and the pixels that they cover.
+"""Annotation shapes (polygon, box, ellipse, mask, clicks), their rasterisation, and their interpolation.
 
-Coordinates are in pixels, x to the right and y down, with (0, 0) at the top left *corner* of the picture, as in CVAT
+Coordinates are in pixels, x to the right and y down, with (0, 0) at the top left *corner* of the image, as in CVAT
 and COCO: the first pixel has its centre at (0.5, 0.5). A shape covers the pixels whose centres lie inside it. A centre
 on a left or top edge is inside and one on a right or bottom edge is not, so shapes that share an edge share no pixel.
 OpenCV and Pillow also fill every pixel that the outline touches, which makes objects half a pixel larger all round.
@@ -42,16 +42,18 @@ class Polygon:
         return tuple(map(tuple, np.frombuffer(self.packed, "<f8").reshape(-1, 2).tolist()))
 
     def pixels(self, size: Size) -> Pixels:
-        """Return the pixels [H,W] that it covers."""
+        """Rasterise it to [H,W] by scanlines: mark where each edge crosses each row, and fill between crossings."""
         height, width = size
         start = np.frombuffer(self.packed, "<f8").reshape(-1, 2) - 0.5
         end = np.roll(start, -1, axis=0)
         downwards = start[:, 1:] <= end[:, 1:]
-        upper, lower = np.where(downwards, start, end), np.where(downwards, end, start)
+        upper = np.where(downwards, start, end)
+        lower = np.where(downwards, end, start)
         first, stop = (np.ceil(ends[:, 1]).clip(0, height).astype(np.intp) for ends in (upper, lower))
         edges = np.repeat(np.arange(len(start)), stop - first)  # an entry for each row that an edge crosses
         rows = np.arange(len(edges)) - np.repeat(np.cumsum(stop - first) - stop, stop - first)
-        (x, y), (dx, dy) = upper[edges].T, (lower - upper)[edges].T
+        x, y = upper[edges].T
+        dx, dy = (lower - upper)[edges].T
         columns = np.ceil(x + (rows - y) * dx / dy).clip(0, width).astype(np.intp)
         crossed = np.zeros((height, width + 1), bool)
         np.logical_xor.at(crossed, (rows, columns), True)
@@ -60,7 +62,7 @@ class Polygon:
 
 @dataclass(frozen=True)
 class Box:
-    """A rectangle, turned clockwise about its centre by ``degrees``. It tells where an object is, and is no mask."""
+    """A bounding box, rotated clockwise about its centre by ``degrees``. It locates an object, and is no mask."""
 
     left: float
     top: float
@@ -70,15 +72,23 @@ class Box:
 
     @property
     def corners(self) -> tuple[Point, ...]:
-        """Its four corners, after turning."""
-        x, y = (self.left + self.right) / 2, (self.top + self.bottom) / 2
-        cos, sin = math.cos(math.radians(self.degrees)), math.sin(math.radians(self.degrees))
-        across, down = self.right - x, self.bottom - y
-        offsets = ((-across, -down), (across, -down), (across, down), (-across, down))
+        """Its four corners, after rotation."""
+        x = (self.left + self.right) / 2
+        y = (self.top + self.bottom) / 2
+        cos = math.cos(math.radians(self.degrees))
+        sin = math.sin(math.radians(self.degrees))
+        half_width = self.right - x
+        half_height = self.bottom - y
+        offsets = (
+            (-half_width, -half_height),
+            (half_width, -half_height),
+            (half_width, half_height),
+            (-half_width, half_height),
+        )
         return tuple((x + dx * cos - dy * sin, y + dx * sin + dy * cos) for dx, dy in offsets)
 
     def upright(self) -> Box:
-        """Return the smallest box around it that is not turned."""
+        """Return its axis-aligned bounding box."""
         xs, ys = zip(*self.corners, strict=True)
         return Box(min(xs), min(ys), max(xs), max(ys)) if self.degrees else self
 
@@ -89,7 +99,7 @@ class Box:
 
 @dataclass(frozen=True)
 class Ellipse:
-    """An ellipse around (x, y), turned clockwise by ``degrees``."""
+    """An ellipse around (x, y), rotated clockwise by ``degrees``."""
 
     x: float
     y: float
@@ -99,16 +109,19 @@ class Ellipse:
 
     def pixels(self, size: Size) -> Pixels:
         """Return the pixels [H,W] that it covers."""
-        cos, sin = math.cos(math.radians(self.degrees)), math.sin(math.radians(self.degrees))
-        dy, dx = np.arange(size[0])[:, None] + 0.5 - self.y, np.arange(size[1]) + 0.5 - self.x
-        along, across = (dx * cos + dy * sin) * self.radius_y, (dy * cos - dx * sin) * self.radius_x
+        cos = math.cos(math.radians(self.degrees))
+        sin = math.sin(math.radians(self.degrees))
+        dy = np.arange(size[0])[:, None] + 0.5 - self.y
+        dx = np.arange(size[1]) + 0.5 - self.x
+        along = (dx * cos + dy * sin) * self.radius_y
+        across = (dy * cos - dx * sin) * self.radius_x
         inside: Pixels = along**2 + across**2 < (self.radius_x * self.radius_y) ** 2
         return inside
 
 
 @dataclass(frozen=True)
 class Mask:
-    """Pixels, stored as runs within the rectangle around them.
+    """A binary mask, run-length encoded within its bounding box.
 
     Attributes:
         top: the first row of the rectangle.
@@ -126,8 +139,9 @@ class Mask:
 
     @classmethod
     def of(cls, pixels: Pixels) -> Mask:
-        """Return the pixels [H,W] that are true."""
-        rows, columns = np.flatnonzero(pixels.any(1)), np.flatnonzero(pixels.any(0))
+        """Encode a boolean array [H,W]."""
+        rows = np.flatnonzero(pixels.any(1))
+        columns = np.flatnonzero(pixels.any(0))
         if not len(rows):
             return cls(0, 0, 0, 0, b"")
         inside = pixels[rows[0] : rows[-1] + 1, columns[0] : columns[-1] + 1].astype(bool)
@@ -136,19 +150,20 @@ class Mask:
         return cls(int(rows[0]), int(columns[0]), inside.shape[0], inside.shape[1], runs.tobytes())
 
     def pixels(self, size: Size) -> Pixels:
-        """Return the pixels [H,W] that it covers; what lies outside the picture is cut off."""
+        """Return the pixels [H,W] that it covers; what lies outside the image is cut off."""
         runs = np.frombuffer(self.runs, "<u4")
         inside = np.repeat(np.arange(len(runs)) % 2 == 1, runs).reshape(self.height, self.width)
-        top, left = max(self.top, 0), max(self.left, 0)
-        found = np.zeros(size, bool)
-        window = found[top : max(self.top + self.height, 0), left : max(self.left + self.width, 0)]
+        top = max(self.top, 0)
+        left = max(self.left, 0)
+        canvas = np.zeros(size, bool)
+        window = canvas[top : max(self.top + self.height, 0), left : max(self.left + self.width, 0)]
         window[:] = inside[top - self.top :, left - self.left :][: window.shape[0], : window.shape[1]]
-        return found
+        return canvas
 
 
 @dataclass(frozen=True)
 class Clicks:
-    """Points on an object, and points that are not on it. They are no mask."""
+    """Positive (``inside``) and negative (``outside``) clicks on an object. They are no mask."""
 
     inside: tuple[Point, ...] = ()
     outside: tuple[Point, ...] = ()
@@ -163,14 +178,14 @@ Geometry = Polygon | Box | Ellipse | Mask | Clicks
 
 @dataclass(frozen=True)
 class Shape:
-    """One thing drawn on one frame.
+    """One annotated object on one frame.
 
     Attributes:
         label: the name of its class.
-        geometry: where it is.
-        track: tells the objects of a class apart, and is the same on all frames of one; empty if the file does not say.
+        geometry: its position and form.
+        track: the id of the object, the same on all frames; empty if the file has none.
         origin: who made it.
-        order: the place that its file states for it, such as CVAT's ``z_order``; higher is nearer to the front.
+        order: its z-order in the file, such as CVAT's ``z_order``; higher is nearer to the front.
     """
 
     label: str
@@ -187,55 +202,58 @@ class Shape:
             case Polygon(packed=packed):
                 x, y = np.frombuffer(packed, "<f8").reshape(-1, 2).T
                 return abs(float(x @ np.roll(y, 1) - y @ np.roll(x, 1))) / 2
-            case Ellipse(radius_x=across, radius_y=down):
-                return math.pi * abs(across * down)
+            case Ellipse(radius_x=radius_x, radius_y=radius_y):
+                return math.pi * abs(radius_x * radius_y)
             case Mask(runs=runs):
                 return float(np.frombuffer(runs, "<u4")[1::2].sum())
         return 0.0
 
     @property
     def is_outline(self) -> bool:
-        """Whether it tells which pixels belong to the object, as boxes and clicks do not."""
+        """Whether it defines the pixels of the object, which boxes and clicks do not."""
         return not isinstance(self.geometry, Box | Clicks)
 
 
-def between(one: Geometry, other: Geometry, share: float) -> Geometry | None:
-    """Return the shape at a share of the way, from 0 to 1, as CVAT moves it; None for masks, which it does not.
+def interpolate_geometry(start: Geometry, end: Geometry, fraction: float) -> Geometry | None:
+    """Interpolate between two keyframes as CVAT does, with ``fraction`` from 0 to 1; None for masks, as in CVAT.
 
-    Boxes, ellipses and single clicks move linearly, and turn the shorter way. Several clicks stay where they are.
+    Boxes, ellipses and single clicks move linearly, and rotate the shorter way. Several clicks stay where they are.
     """
-    if isinstance(one, Polygon) and isinstance(other, Polygon):
-        return _polygon(one, other, share)
-    if isinstance(one, Box | Ellipse) and isinstance(other, type(one)):
-        a, b, c, d = (
-            start + (end - start) * share for start, end in zip(astuple(one)[:4], astuple(other), strict=False)
-        )
-        turn = (other.degrees - one.degrees + 180) % 360 - 180
-        return type(one)(a, b, c, d, (one.degrees + turn * share) % 360)
-    if isinstance(one, Clicks) and isinstance(other, Clicks):
-        if len(one.inside) != 1 or len(other.inside) != 1:
-            return one
-        (x, y), (to_x, to_y) = one.inside[0], other.inside[0]
-        return Clicks(((x + (to_x - x) * share, y + (to_y - y) * share),))
+    if isinstance(start, Polygon) and isinstance(end, Polygon):
+        return _interpolate_polygon(start, end, fraction)
+    if isinstance(start, Box | Ellipse) and isinstance(end, type(start)):
+        coordinate_pairs = zip(astuple(start)[:4], astuple(end)[:4], strict=True)
+        coordinates = [first + (last - first) * fraction for first, last in coordinate_pairs]
+        rotation = (end.degrees - start.degrees + 180) % 360 - 180
+        coordinates.append((start.degrees + rotation * fraction) % 360)
+        return type(start)(*coordinates)
+    if isinstance(start, Clicks) and isinstance(end, Clicks):
+        if len(start.inside) != 1 or len(end.inside) != 1:
+            return start
+        x, y = start.inside[0]
+        end_x, end_y = end.inside[0]
+        return Clicks(((x + (end_x - x) * fraction, y + (end_y - y) * fraction),))
     return None
 
 
-def _polygon(one: Polygon, other: Polygon, share: float) -> Polygon:
-    """Move each corner towards the corner of the other outline that lies nearest by the share of the perimeter.
+def _interpolate_polygon(start: Polygon, end: Polygon, fraction: float) -> Polygon:
+    """Move each vertex towards the vertex of the other polygon at the nearest fraction of the perimeter.
 
-    CVAT then merges corners that lie close together; they are kept here.
+    CVAT then merges vertices that lie close together; they are kept here.
     """
-    start, end = (np.array((*each.points, each.points[0])) for each in (one, other))
-    apart = np.abs(_along(start)[:, None] - _along(end))
-    partners = apart.argmin(1)
-    left_over = np.setdiff1d(np.arange(len(end)), partners)
-    pairs = sorted([*enumerate(partners.tolist()), *zip(apart.argmin(0)[left_over], left_over, strict=True)])
-    ours, theirs = np.array(pairs[:-1]).T  # the last pair closes the outline
-    return Polygon(tuple(map(tuple, (start[ours] + (end[theirs] - start[ours]) * share).tolist())))
+    start_points = np.array((*start.points, start.points[0]))
+    end_points = np.array((*end.points, end.points[0]))
+    distances = np.abs(_arc_length_fractions(start_points)[:, None] - _arc_length_fractions(end_points))
+    partners = distances.argmin(1)
+    unpaired = np.setdiff1d(np.arange(len(end_points)), partners)
+    pairs = sorted([*enumerate(partners.tolist()), *zip(distances.argmin(0)[unpaired], unpaired, strict=True)])
+    start_indices, end_indices = np.array(pairs[:-1]).T  # the last pair closes the outline
+    points = start_points[start_indices] + (end_points[end_indices] - start_points[start_indices]) * fraction
+    return Polygon(tuple(map(tuple, points.tolist())))
 
 
-def _along(points: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the share of a line's length that lies before each of its points [N,2]."""
+def _arc_length_fractions(points: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the fraction of a polyline's length that lies before each of its points [N,2]."""
     lengths = np.concatenate([[0.0], np.hypot(*np.diff(points, axis=0).T).cumsum()])
-    shares: NDArray[np.float64] = lengths / (lengths[-1] or 1.0)
-    return shares
+    fractions: NDArray[np.float64] = lengths / (lengths[-1] or 1.0)
+    return fractions

@@ -32,12 +32,15 @@ def split_coco_skeletons(data: Mapping[str, Any]) -> dict[str, Any]:
         category["id"]: [f"{category['name']}{SEPARATOR}{name}" for name in category.get("keypoints") or ()]
         for category in data.get("categories") or ()
     }
-    entries = [each for each in data.get("annotations") or () if each.get("keypoints") and labels[each["category_id"]]]
+    entries = [
+        entry for entry in data.get("annotations") or () if entry.get("keypoints") and labels[entry["category_id"]]
+    ]
     # COCO itself gives the index of a pixel. Tools that write decimals measure from the corner, as for shapes.
     shift = 0.5 if all(isinstance(value, int) for entry in entries for value in entry["keypoints"]) else 0
     points = []
     for entry in entries:
-        names, values = labels[entry["category_id"]], entry["keypoints"]
+        names = labels[entry["category_id"]]
+        values = entry["keypoints"]
         if len(values) != 3 * len(names):
             raise ValueError(f"annotation {entry.get('id')} needs x, y and visibility for {len(names)} keypoints")
         for name, x, y, visibility in zip(names, values[::3], values[1::3], values[2::3], strict=True):

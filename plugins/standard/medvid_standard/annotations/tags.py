@@ -1,4 +1,4 @@
-"""Make labels of videos and of frames from tags: those of CVAT, labelme's flags, and Label Studio's choices."""
+"""Convert tags to video labels and frame labels: CVAT's tags, labelme's flags, and Label Studio's choices."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -21,76 +21,89 @@ from medvid_standard.datasets.manifest_parts.events.spans import Span
 from medvid_standard.datasets.manifest_parts.events.unmarked import NEARLY_ALL, MarkedVideo
 from medvid_standard.datasets.unused_settings import describe_unused
 
-_WHOLE = Remark(
+_TAGS_LABEL_VIDEO = Remark(
     "note",
     "the tags of each video stand on one frame or on all, so they are the label of the video. For labels of frames, "
     "set dataset.tags=frames",
 )
-_PLAYER = Remark(
+_UNKNOWN_PLAYER_RATE = Remark(
     "guess",
     "Label Studio counts the frames of a timeline at the frameRate of the labelling configuration, 24 by default, and "
     "does not export it. Give it with dataset.timeline_fps; the guess, 0, is each video's own rate",
 )
-_DEFAULT_FPS = 24.0
-_TEMPLATE_FPS = 25.0
+_DEFAULT_FPS = 24.0  # Label Studio's frameRate if the labelling configuration sets none
+_TEMPLATE_FPS = 25.0  # that of its templates
 
 
 def add_labels(
     videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, notes: list[Note]
 ) -> tuple[list[AnnotatedVideo], list[OutputSpec]]:
-    """Return the videos with the targets that their tags give, and the outputs; no outputs if there are no tags.
+    """Return the videos with targets from their tags, and the model outputs for them; none if there are no tags.
 
     Raises:
         ConfigError: a setting does not fit the tags. DataError: the tags give nothing to learn, or do not fit a video.
     """
     if config.tags not in ("", "video", "frames", "none"):
         raise ConfigError(f"dataset.tags={config.tags} must be video, frames or none.")
-    found = class_order({tag.label for video in videos for tag in video.drawing.tags})
-    if unknown := [name for name in config.labels if name not in (*found, config.untagged)]:
+    tag_names = class_order({tag.label for video in videos for tag in video.drawing.tags})
+    if unknown := [name for name in config.labels if name not in (*tag_names, config.untagged)]:
         raise ConfigError(
-            f"dataset.labels: the files have no tag {unknown[0]!r}, but {few(found, 20) or 'none'}."
-            f"{did_you_mean(unknown[0], found)}"
+            f"dataset.labels: the files have no tag {unknown[0]!r}, but {few(tag_names, 20) or 'none'}."
+            f"{did_you_mean(unknown[0], tag_names)}"
         )
-    if config.tags == "none" or not found:
+    if config.tags == "none" or not tag_names:
         unused = "labels" if config.tags == "none" else "tags"
         notes += describe_unused(config, "tags", unused, "untagged", "unmarked", "timeline_fps")
         return list(videos), []
-    new = NewData.get_current()
-    if new and (chosen := set(new.of_run.get("labels", ()))):
-        tagged = ({tag.label for tag in video.drawing.tags} for video in videos)
-        if any(own & chosen and own - chosen for own in tagged):  # the others answer another question, such as quality
-            config = replace(config, **new.inherit("labels"))
-    names, cases, outputs = config.labels or found, [video.case for video in videos], []
-    usual_fps = 0.0
+    new_data = NewData.get_current()
+    if new_data and (trained_labels := set(new_data.of_run.get("labels", ()))):
+        label_sets = ({tag.label for tag in video.drawing.tags} for video in videos)
+        # Further tags beside the trained ones describe something else, such as quality.
+        if any(labels & trained_labels and labels - trained_labels for labels in label_sets):
+            config = replace(config, **new_data.inherit("labels"))
+    names = config.labels or tag_names
+
+    default_fps = 0.0
     if not any(tag.by_player and tag.label in names for video in videos for tag in video.drawing.tags):
         notes += describe_unused(config, "timeline labels", "timeline_fps")
     elif config.timeline_fps < 0 and config.tags != "video":
-        usual_fps = _detect_player_rate(videos, notes)
-    tags = [[_count_in_video(t, v.case, config, usual_fps) for t in v.drawing.tags if t.label in names] for v in videos]
-    is_decided = config.tags or config.untagged or config.unmarked == "background"
-    are_whole = not is_decided and all(map(_describe_whole_video, tags, videos, strict=False))
-    if are_whole and any(tag.frames is not None for own in tags for tag in own):
-        notes.append(_WHOLE)
-    if are_whole or config.tags == "video":
-        tags = [[Tag(tag.label) for tag in own] for own in tags]
-    of_videos = [{tag.label for tag in own if tag.frames is None} for own in tags]
-    if classes := _list_classes(names, set[str]().union(*of_videos)):
-        is_exclusive = all(len(own) <= 1 for own in of_videos) and not (new and new.list_classes("multilabel"))
+        default_fps = _detect_player_rate(videos, notes)
+    tags_by_video = [
+        [_to_video_frames(tag, video.case, config, default_fps) for tag in video.drawing.tags if tag.label in names]
+        for video in videos
+    ]
+    is_scope_set = config.tags or config.untagged or config.unmarked == "background"
+    are_video_labels = not is_scope_set and all(map(_are_video_labels, tags_by_video, videos, strict=False))
+    if are_video_labels and any(tag.frames is not None for tags in tags_by_video for tag in tags):
+        notes.append(_TAGS_LABEL_VIDEO)
+    if are_video_labels or config.tags == "video":
+        tags_by_video = [[Tag(tag.label) for tag in tags] for tags in tags_by_video]
+
+    cases = [video.case for video in videos]
+    outputs = []
+    video_labels = [{tag.label for tag in tags if tag.frames is None} for tags in tags_by_video]
+    if classes := _list_classes(names, set[str]().union(*video_labels)):
+        has_single_labels = all(len(labels) <= 1 for labels in video_labels)
+        is_exclusive = has_single_labels and not (new_data and new_data.list_classes("multilabel"))
         outputs.append(
             OutputSpec(name="label", task="classification" if is_exclusive else "multilabel", classes=classes)
         )
-        cases = [_label_video(case, own, outputs[0]) for case, own in zip(cases, of_videos, strict=True)]
-    if used := {tag.label for own in tags for tag in own if tag.frames is not None}:
-        classes = tuple(dict.fromkeys(filter(None, (config.untagged, *(name for name in names if name in used)))))
-        cases, of_frames = _label_frames(cases, tags, videos, classes, config, notes)
-        outputs += of_frames
+        cases = [_label_video(case, labels, outputs[0]) for case, labels in zip(cases, video_labels, strict=True)]
+    if frame_labels := {tag.label for tags in tags_by_video for tag in tags if tag.frames is not None}:
+        used_names = [name for name in names if name in frame_labels]
+        classes = tuple(dict.fromkeys(filter(None, (config.untagged, *used_names))))
+        cases, frame_outputs = _label_frames(cases, tags_by_video, videos, classes, config, notes)
+        outputs += frame_outputs
     else:
         notes += describe_unused(config, "tags of frames", "untagged", "unmarked")
     return [replace(video, case=case) for video, case in zip(videos, cases, strict=True)], outputs
 
 
 def _detect_player_rate(videos: Sequence[AnnotatedVideo], notes: list[Note]) -> float:
-    """Return the rate of the timelines that state none: that at which most end with their video, and none after it."""
+    """Infer the player's rate for timelines without one: at it, most end with their video, and none after it.
+
+    0 stands for each video's own frame rate.
+    """
     timelines = []
     for video in videos:
         ends = [tag.frames.stop for tag in video.drawing.tags if tag.frames and tag.by_player and not tag.player_fps]
@@ -103,22 +116,22 @@ def _detect_player_rate(videos: Sequence[AnnotatedVideo], notes: list[Note]) -> 
             errors[rate] = sum(map(abs, overruns))
     if errors:
         return min(errors, key=errors.__getitem__)
-    if (new := NewData.get_current()) and new.of_run.get("timeline_fps"):
-        return float(new.inherit("timeline_fps")["timeline_fps"])
+    if (new_data := NewData.get_current()) and new_data.of_run.get("timeline_fps"):
+        return float(new_data.inherit("timeline_fps")["timeline_fps"])
     if any(end * abs(fps / _DEFAULT_FPS - 1) >= 1 for end, _, fps in timelines):  # the default would move a label
-        notes.append(_PLAYER)
+        notes.append(_UNKNOWN_PLAYER_RATE)
     return 0.0
 
 
-def _count_in_video(tag: Tag, case: Case, config: AnnotationsConfig, usual_fps: float) -> Tag:
-    """Return a tag with the frames of its video. Label Studio's player may show one frame more than there is."""
+def _to_video_frames(tag: Tag, case: Case, config: AnnotationsConfig, default_fps: float) -> Tag:
+    """Convert a tag's seconds or player frames to video frames. Label Studio's player may show one frame too many."""
     if tag.seconds:
         track = Track([Span(*tag.seconds, tag.label, f"the label {tag.label!r} of the sound track")], "bout")
         (mark,) = place_track(track, CineInfo(case.frames, case.fps, times_s=case.times_s), case.case_id, [])
         return replace(tag, frames=range(mark.first, mark.last + 1))
     if tag.frames is None or not tag.by_player:
         return tag
-    rate = config.timeline_fps if config.timeline_fps >= 0 else tag.player_fps or usual_fps
+    rate = config.timeline_fps if config.timeline_fps >= 0 else tag.player_fps or default_fps
     ratio = case.fps / rate if case.fps and rate else 1.0
     start, stop = (math.ceil(frame * ratio - 1e-6) for frame in (tag.frames.start, tag.frames.stop))
     if stop > case.frames + math.ceil(ratio):
@@ -129,8 +142,8 @@ def _count_in_video(tag: Tag, case: Case, config: AnnotationsConfig, usual_fps: 
     return replace(tag, frames=range(min(start, case.frames - 1), min(max(stop, start + 1), case.frames)))
 
 
-def _describe_whole_video(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
-    """Whether all tags of a video stand on the same single frame, or on all frames that the tool showed but a slip."""
+def _are_video_labels(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
+    """Whether all tags of a video are on the same single frame, or each is on nearly all frames that were shown."""
     frames: dict[str, set[int]] = {}
     for tag in tags:
         if tag.by_player or tag.seconds:
@@ -139,12 +152,12 @@ def _describe_whole_video(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
             frames.setdefault(tag.label, set()).update(tag.frames)
     tagged = set[int]().union(*frames.values())
     seen = tagged.union(video.drawing.list_seen_frames())
-    least = max(len(seen) - SLACK_FRAMES, NEARLY_ALL * len(seen))
-    return len(tagged) <= 1 or all(len(own) >= least for own in frames.values())
+    min_frames = max(len(seen) - SLACK_FRAMES, NEARLY_ALL * len(seen))
+    return len(tagged) <= 1 or all(len(tagged_frames) >= min_frames for tagged_frames in frames.values())
 
 
 def _list_classes(order: Iterable[str], used: set[str]) -> tuple[str, ...]:
-    """Return the used names in order. DataError: there is only one, so nothing could be told apart."""
+    """Return the used names in order. DataError: there is only one, and a classifier needs two."""
     if len(used) == 1 and not NewData.get_current():
         raise DataError(
             f"All tags and timeline labels are {min(used)!r}, and a label needs two classes. If the other frames are a "
@@ -171,42 +184,47 @@ def _label_frames(
 ) -> tuple[list[Case], list[OutputSpec]]:
     """Return the cases with the labels of the frames that the tool has shown, and the outputs."""
     shown = [
-        sorted({*video.drawing.list_seen_frames(), *(frame for tag in own for frame in tag.frames or ())})
-        for video, own in zip(videos, tags, strict=True)
+        sorted({*video.drawing.list_seen_frames(), *(frame for tag in video_tags for frame in tag.frames or ())})
+        for video, video_tags in zip(videos, tags, strict=True)
     ]
-    marked = [_mark_frames(*each, config) for each in zip(cases, tags, shown, strict=True)]
-    exported = [each for each, video in zip(marked, videos, strict=True) if video.drawing.file]
+    marked_videos = [
+        _mark_frames(case, video_tags, frames, config)
+        for case, video_tags, frames in zip(cases, tags, shown, strict=True)
+    ]
+    exported = [marked for marked, video in zip(marked_videos, videos, strict=True) if video.drawing.file]
     outputs = label_frames(exported, classes, "unknown" if config.untagged else config.unmarked, notes)
-    _list_classes(classes, {name for output in outputs for name in output.classes})
+    _list_classes(classes, {name for output in outputs for name in output.classes})  # raises for a single class
     labelled = []
-    for case, frames, video in zip(cases, shown, marked, strict=True):
-        known = {name: dict(zip(frames, values, strict=True)) for name, values in video.targets.items()}
-        targets = {name: tuple(own.get(frame, math.nan) for frame in range(case.frames)) for name, own in known.items()}
-        labelled.append(replace(case, frame_targets=targets, notes=(*case.notes, *video.notes)))
+    for case, frames, marked in zip(cases, shown, marked_videos, strict=True):
+        targets = {}
+        for name, values in marked.targets.items():
+            value_by_frame = dict(zip(frames, values, strict=True))
+            targets[name] = tuple(value_by_frame.get(frame, math.nan) for frame in range(case.frames))
+        labelled.append(replace(case, frame_targets=targets, notes=(*case.notes, *marked.notes)))
     return labelled, outputs
 
 
 def _mark_frames(case: Case, tags: Sequence[Tag], shown: Sequence[int], config: AnnotationsConfig) -> MarkedVideo:
     """Return the tags as marks on a video that consists of the shown frames."""
-    of_frame: dict[int, set[str]] = {}
+    labels_by_frame: dict[int, set[str]] = {}
     for tag in tags:
         for frame in tag.frames or ():
-            of_frame.setdefault(frame, set()).add(tag.label)
-    untagged = {config.untagged} if config.untagged and of_frame else set()
+            labels_by_frame.setdefault(frame, set()).add(tag.label)
+    untagged = {config.untagged} if config.untagged and labels_by_frame else set()
     marks = join_marks(
-        Mark(place, place, name, f"the tag at frame {frame}", "single")
-        for place, frame in enumerate(shown)
-        for name in of_frame.get(frame, untagged)
+        Mark(index, index, name, f"the tag at frame {frame}", "single")
+        for index, frame in enumerate(shown)
+        for name in labels_by_frame.get(frame, untagged)
     )
     video = MarkedVideo(len(shown), marks, case.case_id, is_blank=not marks)
     is_timeline = config.unmarked == "auto" and all(tag.by_player or tag.seconds for tag in tags if tag.frames)
-    if (overlaps := video.list_overlaps()) and (
-        config.untagged or not (is_timeline or config.unmarked == "background")
-    ):
-        one, other = overlaps[0]
+    allows_overlaps = not config.untagged and (is_timeline or config.unmarked == "background")
+    overlaps = video.list_overlaps()
+    if overlaps and not allows_overlaps:
+        first, second = overlaps[0]
         raise DataError(
-            f"Frame {shown[other.first]} of {case.case_id} has the tags {one.name!r} and {other.name!r}. Choose tags "
-            "that exclude each other with dataset.labels=[…]. If they are actions that happen at once, set "
+            f"Frame {shown[second.first]} of {case.case_id} has the tags {first.name!r} and {second.name!r}. Choose "
+            "tags that exclude each other with dataset.labels=[…]. If they are actions that happen at once, set "
             "dataset.unmarked=background, without dataset.untagged."
         )
     return video

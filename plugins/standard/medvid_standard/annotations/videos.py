@@ -1,4 +1,4 @@
-"""Find the videos of a folder, and give each what was drawn on it."""
+"""Find the videos of a folder, and attach their annotations to them."""
 
 import functools
 from collections.abc import Iterable, Sequence
@@ -14,11 +14,18 @@ from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.remarks import Note
 from medvid_standard.annotations.config import AnnotationsConfig
 from medvid_standard.annotations.drawings import NO_CLASSES, Drawing, normalise_label
-from medvid_standard.annotations.evidence import place_by_pictures
-from medvid_standard.annotations.files import FORMATS, AnnotationFile, Found, candidates, read_drawings, recognised
-from medvid_standard.annotations.joining import joined
-from medvid_standard.annotations.names import Finder, Part
-from medvid_standard.annotations.picture_clips import divide_folder, join_splits, parse_picture_name
+from medvid_standard.annotations.evidence import match_by_pixels
+from medvid_standard.annotations.files import (
+    FORMATS,
+    AnnotationFile,
+    RecognisedFile,
+    iter_annotation_files,
+    iter_candidate_files,
+    read_drawings,
+)
+from medvid_standard.annotations.joining import merge_drawings
+from medvid_standard.annotations.names import DrawingMatch, VideoMatcher
+from medvid_standard.annotations.picture_clips import divide_folder, join_splits, parse_image_name
 from medvid_standard.annotations.shapes import Size
 from medvid_standard.datasets.clips import Media, list_clips
 from medvid_standard.datasets.folders import is_result, list_files, list_folders
@@ -35,12 +42,12 @@ _UNREADABLE = "it may hold annotations, and cannot be read: export or copy it ag
 
 @dataclass(frozen=True)
 class AnnotatedVideo:
-    """A video with all that was drawn on it.
+    """A video with all its annotations.
 
     Attributes:
         case: the video, without masks.
         size: its height and width.
-        drawing: what all files say, checked against the video; it has no ``frames`` if nothing was drawn. Its
+        drawing: the annotations of all files, merged and validated; it has no ``frames`` if there are none. Its
             ``classes`` are those of the whole folder, without the background, and so the same for all videos.
     """
 
@@ -50,7 +57,7 @@ class AnnotatedVideo:
 
 
 def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[AnnotatedVideo]:
-    """Return every video with what was drawn on it, also those on which nothing was.
+    """Return every video with its annotations, including the videos that have none.
 
     Args:
         listing: its root is a folder, one video, or one annotation file, whose videos are looked for in its folder. It
@@ -70,84 +77,101 @@ def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[A
     if is_given:
         files = _list_given_files(_locate(config.annotations, root) if config.annotations else root)
     elif is_one_video:
-        files = _find_files(candidates(root.parent, deep=False), Listing(root.parent, listing.layout))
+        files = _find_files(iter_candidate_files(root.parent, deep=False), Listing(root.parent, listing.layout))
     else:
-        files = _find_files(candidates(root), listing)
+        files = _find_files(iter_candidate_files(root), listing)
 
-    finder = Finder(index.cases, config.mask_first_frame, alone=is_given or not is_one_video)
-    parts: list[Part] = []
-    strays: list[tuple[AnnotationFile, Drawing]] = []
+    matcher = VideoMatcher(index.cases, config.mask_first_frame, has_all_videos=is_given or not is_one_video)
+    matches: list[DrawingMatch] = []
+    unmatched: list[tuple[AnnotationFile, Drawing]] = []
     for file, format_name in files:
         drawings = read_drawings(file, format_name, landmarks=config.landmarks)
-        of_blank = dict.fromkeys(note for drawing in drawings if drawing.is_blank for note in drawing.notes)
-        listing.notes += [note for note in of_blank if note not in listing.notes]
-        placed, lost = finder.place(file, drawings)
-        parts += placed
-        strays += [(file, drawing) for drawing in lost]
-    if strays and finder.alone and all(part.drawing.is_blank for part in parts):
-        raise DataError(_explain_stray(strays[0][1], index, root))
-    for file, drawing in () if is_one_video else strays:
-        _skip_stray(file, drawing, index, listing)
+        blank_notes = dict.fromkeys(note for drawing in drawings if drawing.is_blank for note in drawing.notes)
+        listing.notes += [note for note in blank_notes if note not in listing.notes]
+        file_matches, unmatched_drawings = matcher.match_drawings(file, drawings)
+        matches += file_matches
+        unmatched += [(file, drawing) for drawing in unmatched_drawings]
+    if unmatched and matcher.alone and all(match.drawing.is_blank for match in matches):
+        raise DataError(_explain_unmatched(unmatched[0][1], index, root))
+    if not is_one_video:
+        for file, drawing in unmatched:
+            _skip_unmatched(file, drawing, index, listing)
 
-    asked = (*config.classes, *config.labels)
-    meant = _choose_spellings([part.drawing for part in parts], asked, listing.notes)
-    videos = _join_parts(parts, finder, meant, listing)
+    requested = (*config.classes, *config.labels)
+    canonical = _choose_spellings([match.drawing for match in matches], requested, listing.notes)
+    videos = _merge_matches(matches, matcher, canonical, listing)
     drawings = [video.drawing for video in videos]
-    meant |= _choose_spellings(drawings, [*asked, *meant.values()], listing.notes)  # some need their video to be read
-    classes = tuple(dict.fromkeys(meant.get(name, name) for name in _list_classes(drawings)))
-    return [replace(video, drawing=replace(video.drawing.rename(meant), classes=classes)) for video in videos]
+    # Again, since some drawings have labels only after they are fitted to their video.
+    canonical |= _choose_spellings(drawings, [*requested, *canonical.values()], listing.notes)
+    classes = tuple(dict.fromkeys(canonical.get(name, name) for name in _list_classes(drawings)))
+    return [replace(video, drawing=replace(video.drawing.rename(canonical), classes=classes)) for video in videos]
 
 
-def _join_parts(parts: Sequence[Part], finder: Finder, meant: dict[str, str], listing: Listing) -> list[AnnotatedVideo]:
-    """Return each video that can be read with its drawing."""
+def _merge_matches(
+    matches: Sequence[DrawingMatch], matcher: VideoMatcher, canonical_labels: dict[str, str], listing: Listing
+) -> list[AnnotatedVideo]:
+    """Merge the matched drawings of each readable video."""
     sizes: dict[int, Size] = {}
-    for number, case in enumerate(finder.cases):
+    for video, case in enumerate(matcher.cases):
         with listing.skipping(case.case_id):
-            sizes[number] = image_size(case.streams["video"])
-    by_name = _group(part for part in parts if part.video in sizes)
-    trusts_numbers = finder.first_frame >= 0
-    placed = _group(p for n, own in by_name.items() for p in place_by_pictures(own, finder.cases[n], trusts_numbers))
-    saved = {part.on_picture.video for part in parts if part.on_picture} - placed.keys()  # copies of a video's frames
-    firsts = set(map(finder.counted_from, placed.values())) - {None}
-    usual = firsts.pop() if len(firsts) == 1 else None
-    return [
-        AnnotatedVideo(case, sizes[n], joined(finder.numbered(placed.get(n, []), usual), case, sizes[n], meant))
-        for n, case in enumerate(finder.cases)
-        if n in sizes and n not in saved
-    ]
+            sizes[video] = image_size(case.streams["video"])
+    matched_by_name = _group_by_video(match for match in matches if match.video in sizes)
+    trusts_numbers = matcher.first_frame >= 0
+    matched_by_pixels = []
+    for video, video_matches in matched_by_name.items():
+        matched_by_pixels += match_by_pixels(video_matches, matcher.cases[video], trusts_numbers)
+    matches_by_video = _group_by_video(matched_by_pixels)
+    # Clips of loose images that turned out to be copies of a video's frames are no videos themselves.
+    copied_clips = {
+        match.image_clip_match.video for match in matches if match.image_clip_match
+    } - matches_by_video.keys()
+    first_numbers = set(map(matcher.detect_first_number, matches_by_video.values())) - {None}
+    default_first = first_numbers.pop() if len(first_numbers) == 1 else None
+    annotated_videos = []
+    for video, case in enumerate(matcher.cases):
+        if video in sizes and video not in copied_clips:
+            video_matches = matcher.resolve_frame_numbers(matches_by_video.get(video, []), default_first)
+            drawing = merge_drawings(video_matches, case, sizes[video], canonical_labels)
+            annotated_videos.append(AnnotatedVideo(case, sizes[video], drawing))
+    return annotated_videos
 
 
-def _group(parts: Iterable[Part]) -> dict[int, list[Part]]:
-    groups: dict[int, list[Part]] = {}
-    for part in parts:
-        groups.setdefault(part.video, []).append(part)
+def _group_by_video(matches: Iterable[DrawingMatch]) -> dict[int, list[DrawingMatch]]:
+    groups: dict[int, list[DrawingMatch]] = {}
+    for match in matches:
+        groups.setdefault(match.video, []).append(match)
     return groups
 
 
-def _choose_spellings(drawings: Sequence[Drawing], given: Sequence[str], notes: list[Note]) -> dict[str, str]:
-    """Return what each class and tag stands for: its given spelling, or else the commonest."""
-    meant: dict[str, str] = {}
-    shapes = [shape.label for drawing in drawings for shape in drawing.shapes]
-    shapes = [label for label in shapes if normalise_label(label) not in NO_CLASSES]
-    for texts in ([*shapes, *_list_classes(drawings)], [tag.label for drawing in drawings for tag in drawing.tags]):
-        for group in spellings([*texts, *given]):
-            named, written = [text for text in group if text in given], [text for text in group if text in texts]
-            if len(named) < 2:
-                meant |= dict.fromkeys(written, name := (named or group)[0])
-                if len(written) > 1 and (note := _describe_spellings(written, name)) not in notes:
-                    notes.append(note)
-    return meant
+def _choose_spellings(drawings: Sequence[Drawing], requested: Sequence[str], notes: list[Note]) -> dict[str, str]:
+    """Map each spelling of a class or tag to a canonical one: the requested spelling, or else the commonest."""
+    canonical: dict[str, str] = {}
+    shape_labels = [shape.label for drawing in drawings for shape in drawing.shapes]
+    shape_labels = [label for label in shape_labels if normalise_label(label) not in NO_CLASSES]
+    class_labels = [*shape_labels, *_list_classes(drawings)]
+    tag_labels = [tag.label for drawing in drawings for tag in drawing.tags]
+    for labels in (class_labels, tag_labels):
+        for group in spellings([*labels, *requested]):
+            requested_spellings = [text for text in group if text in requested]
+            if len(requested_spellings) > 1:  # the user wants them as separate classes
+                continue
+            used_spellings = [text for text in group if text in labels]
+            name = (requested_spellings or group)[0]
+            canonical |= dict.fromkeys(used_spellings, name)
+            if len(used_spellings) > 1 and (note := _describe_spellings(used_spellings, name)) not in notes:
+                notes.append(note)
+    return canonical
 
 
-def _describe_spellings(written: Sequence[str], name: str) -> str:
+def _describe_spellings(variants: Sequence[str], name: str) -> str:
     return (
-        f"{list_spellings(sorted(written))} are taken for one, {name!r}; if they are classes of their own, list all in "
-        "dataset.classes, or tags in dataset.labels"
+        f"{list_spellings(sorted(variants))} are taken for one, {name!r}; if they are classes of their own, list all "
+        "in dataset.classes, or tags in dataset.labels"
     )
 
 
-def _skip_stray(file: AnnotationFile, drawing: Drawing, index: Index, listing: Listing) -> None:
-    """Say why a drawing has no video. Beside DICOM files, which are often named after patients, names are hidden."""
+def _skip_unmatched(file: AnnotationFile, drawing: Drawing, index: Index, listing: Listing) -> None:
+    """Record why a drawing has no video. Beside DICOM files, often named after patients, names are pseudonymised."""
     video = drawing.video or drawing.image
     name = f"{video} in {file.name}" if video and not drawing.uids else pseudonym("file", file.name)
     if drawing.uids:
@@ -158,7 +182,7 @@ def _skip_stray(file: AnnotationFile, drawing: Drawing, index: Index, listing: L
         listing.skipped[name] = _NO_VIDEO
         listing.paths[name] = f"{file} ({video})" if video else str(file)
     else:
-        listing.skipped.setdefault(name, _explain_stray(drawing, index, listing.root))
+        listing.skipped.setdefault(name, _explain_unmatched(drawing, index, listing.root))
 
 
 def holds_annotations(path: Path) -> bool:
@@ -167,14 +191,14 @@ def holds_annotations(path: Path) -> bool:
     Raises:
         DataError: if it is a file that cannot be opened.
     """
-    return path.is_file() and next(recognised(path), None) is not None
+    return path.is_file() and next(iter_annotation_files(path), None) is not None
 
 
 def folder_of(path: Path) -> Path:
     """Return where the videos of an annotation file are: in its folder or, if that has only such files, one above."""
     folder = path.parent
-    is_apart = not (list_folders(folder) or list_clips(folder, volumes=True) or list_files(folder, IMAGES))
-    return folder.parent if is_apart and folder.name.lower() in ("annotations", "labels") else folder
+    has_no_media = not (list_folders(folder) or list_clips(folder, volumes=True) or list_files(folder, IMAGES))
+    return folder.parent if has_no_media and folder.name.lower() in ("annotations", "labels") else folder
 
 
 def list_videos(path: Path, stills: Stills = None) -> Index:
@@ -202,16 +226,16 @@ def list_videos(path: Path, stills: Stills = None) -> Index:
         index = listed(root, divide=divide, by_recording=False)
         cases = list(index.cases)
     elif is_frames and any(holds_annotations(image.with_suffix(".json")) for image in list_files(root, IMAGES)):
-        cases = [*listed(root, divide=divide, by_recording=False).cases, *cases]  # but not if they were drawn on
-    return replace(
-        index, cases=tuple(join_namesakes(join_splits(cases, root), root, stills) if root.is_dir() else cases)
-    )
+        cases = [*listed(root, divide=divide, by_recording=False).cases, *cases]  # annotated images are no previews
+    if root.is_dir():
+        return replace(index, cases=tuple(join_namesakes(join_splits(cases, root), root, stills)))
+    return replace(index, cases=tuple(cases))
 
 
 def _find_clips(media: Media, root: Path, stills: Stills) -> list[Media]:
     """Return the clips in a file or a folder of pictures. A DICOM Segmentation is an annotation, and holds none."""
     if media.reader == "frames":
-        return [each for clip in divide_folder(media) for each in divide_stills(clip, root, stills)]
+        return [divided_clip for clip in divide_folder(media) for divided_clip in divide_stills(clip, root, stills)]
     return [] if media.reader == "dicom" and is_segmentation(str(media.paths[0])) else [media]
 
 
@@ -221,33 +245,34 @@ def _in_result(file: Path, root: Path) -> bool:
 
 def _locate(text: str, root: Path) -> Path:
     """Return the file or folder that ``dataset.annotations`` names."""
-    given = Path(text).expanduser()
-    places = {place.resolve() for place in ((root if root.is_dir() else root.parent) / given, given) if place.exists()}
-    if len(places) > 1:
+    path = Path(text).expanduser()
+    folder = root if root.is_dir() else root.parent
+    existing = {candidate.resolve() for candidate in (folder / path, path) if candidate.exists()}
+    if len(existing) > 1:
         raise ConfigError(
-            f"dataset.annotations={text} may be {' or '.join(sorted(map(str, places)))}. Give the full path."
+            f"dataset.annotations={text} may be {' or '.join(sorted(map(str, existing)))}. Give the full path."
         )
-    if not places:
-        raise DataError(f"There is no file or folder {given.absolute()} with annotations. Check the path.")
-    return places.pop()
+    if not existing:
+        raise DataError(f"There is no file or folder {path.absolute()} with annotations. Check the path.")
+    return existing.pop()
 
 
-def _list_given_files(place: Path) -> list[Found]:
+def _list_given_files(source: Path) -> list[RecognisedFile]:
     """Return the annotation files in a file, archive or folder that the user has named."""
-    paths = candidates(place, results=True) if place.is_dir() else [place]
-    if files := [file for path in paths for file in recognised(path)]:
+    paths = iter_candidate_files(source, results=True) if source.is_dir() else [source]
+    if files := [file for path in paths for file in iter_annotation_files(path)]:
         return files
-    raise DataError(f"{place} holds no annotations in a known format ({', '.join(FORMATS)}).")
+    raise DataError(f"{source} holds no annotations in a known format ({', '.join(FORMATS)}).")
 
 
-def _find_files(paths: Iterable[Path], listing: Listing) -> list[Found]:
-    """Return the annotation files among some paths, and tell of those that cannot be opened or have no known format."""
+def _find_files(paths: Iterable[Path], listing: Listing) -> list[RecognisedFile]:
+    """Return the annotation files among some paths, and report those that are unreadable or of no known format."""
     hides_names = bool(listing.paths)
-    files: list[Found] = []
+    files: list[RecognisedFile] = []
     unknown = []
     for path in paths:
         try:
-            found = list(recognised(path))
+            path_files = list(iter_annotation_files(path))
         except DataError as error:
             name = path.name if path.name not in listing.skipped else f"{path.parent.name}/{path.name}"
             if hides_names:
@@ -255,22 +280,24 @@ def _find_files(paths: Iterable[Path], listing: Listing) -> list[Found]:
                 listing.paths[name] = str(path)
             listing.skipped[name] = _UNREADABLE if hides_names else str(error)
             continue
-        files += found
-        if not found and path.suffix.lower() in (".json", ".xml", ".zip"):
+        files += path_files
+        if not path_files and path.suffix.lower() in (".json", ".xml", ".zip"):
             unknown.append(path.relative_to(listing.root).as_posix())
     if unknown:
-        named = f"{len(unknown)} file(s)" if hides_names else few(unknown)
-        listing.inform(f"{named}: not read, since they are in no known format of annotations")
+        description = f"{len(unknown)} file(s)" if hides_names else few(unknown)
+        listing.inform(f"{description}: not read, since they are in no known format of annotations")
     return files
 
 
-def _explain_stray(drawing: Drawing, index: Index, path: Path) -> str:
+def _explain_unmatched(drawing: Drawing, index: Index, path: Path) -> str:
     """Return why a drawing has no video: that cannot be read, or is not there."""
-    named = Path((drawing.video or drawing.image).replace("\\", "/"))
-    names = {stem(named), named.parent.name, *(parse_picture_name(stem(named)) or ())[:1]} - {""}
-    for video, why in index.skipped.items():
+    annotated_path = Path((drawing.video or drawing.image).replace("\\", "/"))
+    names = {stem(annotated_path), annotated_path.parent.name, *(parse_image_name(stem(annotated_path)) or ())[:1]} - {
+        ""
+    }
+    for video, reason in index.skipped.items():
         if stem(Path(video)) in names:
-            return f"{drawing.file} has shapes on {named.name}, whose video cannot be read: {why}"
+            return f"{drawing.file} has shapes on {annotated_path.name}, whose video cannot be read: {reason}"
     if drawing.uids:
         return f"{drawing.file} was drawn on DICOM files that are not at {path}. Add them."
     if drawing.image:

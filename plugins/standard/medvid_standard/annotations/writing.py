@@ -1,4 +1,4 @@
-"""What the writers of annotation files share."""
+"""Helpers of the writers of annotation files."""
 
 import io
 import zipfile
@@ -33,7 +33,7 @@ def mask_classes(request: Request, format_name: str) -> Sequence[str]:
 
 
 def image_name(case: Case, frame: int) -> str:
-    """Return what a CVAT task of this video calls a frame."""
+    """Return the name that a frame has in a CVAT task of this video."""
     source = case.streams["video"]
     if source.reader == "frames":
         return Path(source.paths[frame]).name
@@ -47,5 +47,6 @@ def write_frames(path: Path, case: Case) -> None:
         return
     with zipfile.ZipFile(path, "w") as archive:
         for frame, pixels in enumerate(iterate_shown(case, range(case.frames))):
-            Image.fromarray(pixels).save(png := io.BytesIO(), "PNG", compress_level=1)
+            png = io.BytesIO()
+            Image.fromarray(pixels).save(png, "PNG", compress_level=1)
             archive.writestr(zipfile.ZipInfo(image_name(case, frame)), png.getvalue())

@@ -1,7 +1,7 @@
-"""Which DICOM frames form a cine, and in which order: the same rules for one file of many frames and for many files.
+"""Group DICOM frames into cines and sort them by time, by the same rules for multi-frame and single-frame files.
 
-Frames belong together if they share series, size, kind of image and plane. They follow their trigger times, else their
-phase numbers, else the clock. InstanceNumber, which the standard gives no meaning, counts only where all these fail.
+Frames belong to one cine if they share series, size, image type and plane. They are sorted by trigger time, else by
+cardiac phase, else by acquisition time. InstanceNumber, which has no defined meaning, is the last resort.
 """
 
 import itertools
@@ -14,10 +14,12 @@ from dataclasses import dataclass, replace
 from medvid_core.remarks import Note, Remark, has_code
 from medvid_standard.formats.dicom_frames import Frame
 
-_JITTER_MM, _JITTER_COSINE, _JITTER_MS = 0.5, 0.01, 0.1
+_JITTER_MM = 0.5  # tolerances for rounding in positions, direction cosines and echo times
+_JITTER_COSINE = 0.01
+_JITTER_MS = 0.1
 _DAY_S = 86_400
 _DRIFT_MM = 4.0  # how far the position of a slice may move if its thickness is unknown
-_PHASES = 5  # fewer frames are not joined against what their series or positions say
+_MIN_PHASES = 5  # the fewest frames for which different series or positions are merged into one cine
 
 VOLUME = (
     "Each frame lies in another plane: these are the slices of a volume or a localiser, with no time axis, and no "
@@ -55,8 +57,8 @@ class Cine:
 
     Attributes:
         frames: in order of time.
-        label: tells it from the others that were arranged with it, such as ``slice-03``; empty if there are none.
-        timed: whether the headers show that the frames follow each other in time.
+        label: distinguishes it from the other cines of the same files, such as ``slice-03``; empty if there are none.
+        timed: whether the headers confirm that the frames are consecutive in time.
         notes: see `medvid_core.data.cases.Case`.
         fault: why the frames are no cine; empty if they are one.
     """
@@ -69,286 +71,334 @@ class Cine:
 
 
 def arrange(frames: Iterable[Frame], pixels: Callable[[Frame], Hashable]) -> list[Cine]:
-    """Divide frames into cines, by series, kind of image and slice; those that form none come back with a fault.
+    """Group frames into cines by series, image type and slice. Frames that form no cine are returned with a fault.
 
     Args:
         frames: in any order.
         pixels: returns a hash of a frame's pixels; it is called only for frames that may be copies of each other.
     """
-    found: list[tuple[tuple[int, ...], Cine]] = []
-    every = sorted(_series(frames), key=lambda each: each[0].series_number or 0)
-    stated = [int(series[0].series_number or 0) for series in every]
-    for number, series in zip(stated if _distinct(stated) else itertools.count(1), every, strict=False):
-        for kind, alike in enumerate(_kinds(series), 1):
-            slices = [_in_time(plane, pixels) for plane in _slices(alike)]
+    keyed_cines: list[tuple[tuple[int, ...], Cine]] = []
+    all_series = sorted(_group_by_series(frames), key=lambda series: series[0].series_number or 0)
+    series_numbers = [int(series[0].series_number or 0) for series in all_series]
+    if not _are_distinct(series_numbers):
+        series_numbers = list(range(1, len(all_series) + 1))
+    for series_number, series in zip(series_numbers, all_series, strict=True):
+        for type_number, same_type in enumerate(_group_by_image_type(series), 1):
+            slices = [_cines_of_slice(plane, pixels) for plane in _group_by_slice(same_type)]
             if len(slices) > 1 and all(cine.fault == SINGLE for cines in slices for cine in cines):
-                found.append(((), Cine(tuple(alike), fault=VOLUME)))
+                keyed_cines.append(((), Cine(tuple(same_type), fault=VOLUME)))
                 continue
-            usual = Counter(len(cines[0].frames) for cines in slices).most_common(1)[0]
-            for place, cines in enumerate(slices, 1):
+            common_length, slice_count = Counter(len(cines[0].frames) for cines in slices).most_common(1)[0]
+            majority_length = common_length if 2 * slice_count > len(slices) else 0
+            for slice_number, cines in enumerate(slices, 1):
                 for repeat, cine in enumerate(cines, 1):
-                    expected = cine.frames[0].phases or (usual[0] if 2 * usual[1] > len(slices) else 0)
-                    short = len(cine.frames) < expected and not has_code(cine.notes, _GAP.code)
-                    found.append(((number, kind, place, repeat), _noted(cine, _FEWER) if short else cine))
-    return _labelled(found)
+                    expected_length = cine.frames[0].phases or majority_length
+                    is_short = len(cine.frames) < expected_length and not has_code(cine.notes, _GAP.code)
+                    key = (series_number, type_number, slice_number, repeat)
+                    keyed_cines.append((key, _add_note(cine, _FEWER) if is_short else cine))
+    return _label_cines(keyed_cines)
 
 
-def _series(frames: Iterable[Frame]) -> list[list[Frame]]:
+def _group_by_series(frames: Iterable[Frame]) -> list[list[Frame]]:
     """Group frames by series. Series of one phase each are joined if they make up a heart beat in every slice.
 
     Some scanners and workstations write a series for each phase, and some anonymisers one for each file.
     """
-    found = _grouped(frames, lambda frame: frame.series)
-    if len(found) < _PHASES:
-        return found
-    loose = [series for series in found if _is_one_phase(series)]
-    joined: dict[str, list[Frame]] = {}  # by each of its series
-    for numbered in (True, False):  # a SeriesNumber that survives tells two runs of a scan apart
-        rest = (frame for series in loose if series[0].series not in joined for frame in series)
+    all_series = _group_by(frames, lambda frame: frame.series)
+    if len(all_series) < _MIN_PHASES:
+        return all_series
+    single_phase_series = [series for series in all_series if _is_one_phase(series)]
+    scan_by_series: dict[str, list[Frame]] = {}
+    for use_series_number in (True, False):  # a SeriesNumber that survived anonymisation separates repeated scans
+        unmerged = [series for series in single_phase_series if series[0].series not in scan_by_series]
         scans: dict[Hashable, list[Frame]] = {}
-        for frame in rest:
-            scans.setdefault((frame.scan, numbered and frame.series_number), []).append(frame)
+        for frame in itertools.chain.from_iterable(unmerged):
+            scans.setdefault((frame.scan, use_series_number and frame.series_number), []).append(frame)
         for scan in scans.values():
-            if all(_is_beat(plane) for alike in _kinds(scan) for plane in _slices(alike)):
+            if all(
+                _is_cardiac_cycle(plane)
+                for same_type in _group_by_image_type(scan)
+                for plane in _group_by_slice(same_type)
+            ):
                 scan.sort(key=lambda frame: frame.series_number or 0)
-                joined.update({frame.series: scan for frame in scan})
-    every = (joined.get(series[0].series, series) for series in found)
-    return list({series[0].series: series for series in every}.values())
+                scan_by_series.update({frame.series: scan for frame in scan})
+    merged_series = (scan_by_series.get(series[0].series, series) for series in all_series)
+    return list({series[0].series: series for series in merged_series}.values())
 
 
 def _is_one_phase(series: list[Frame]) -> bool:
     """Whether a series states where and when its frames were taken, and shows no plane twice."""
-    known = all(frame.position and (frame.trigger_ms, frame.phase) != (None, None) for frame in series)
-    return known and len({(frame.position, frame.orientation, frame.kind) for frame in series}) == len(series)
+    has_position_and_time = all(frame.position and (frame.trigger_ms, frame.phase) != (None, None) for frame in series)
+    return has_position_and_time and len({(frame.position, frame.orientation, frame.kind) for frame in series}) == len(
+        series
+    )
 
 
-def _is_beat(frames: list[Frame]) -> bool:
+def _is_cardiac_cycle(frames: list[Frame]) -> bool:
     """Whether frames are clearly the phases of one acquisition: evenly spaced from the trigger on, or numbered."""
-    if len(frames) < _PHASES:
+    if len(frames) < _MIN_PHASES:
         return False
-    if triggers := _axis([frame.trigger_ms for frame in frames]):
-        return _even(triggers) and min(triggers) < max(triggers) / 3
-    return _distinct(_axis([frame.phase for frame in frames]))
+    if triggers := _varying_values([frame.trigger_ms for frame in frames]):
+        return _are_evenly_spaced(triggers) and min(triggers) < max(triggers) / 3
+    return _are_distinct(_varying_values([frame.phase for frame in frames]))
 
 
-def _slices(frames: list[Frame]) -> list[list[Frame]]:
-    """Return the `planes`, with those joined that lie within one slice's thickness and make up a heart beat."""
-    found = planes(frames)
+def _group_by_slice(frames: list[Frame]) -> list[list[Frame]]:
+    """Return the `group_by_plane`, with those joined that lie within one slice's thickness and make up a heart beat."""
+    frame_planes = group_by_plane(frames)
     if not all(frame.position for frame in frames):
-        return found
-    reach = frames[0].thickness or _DRIFT_MM
-    runs = [[found[0]]]
-    for before, plane in itertools.pairwise(found):
-        if not _parallel(before[0], plane[0]) or abs(_depth(plane[0]) - _depth(before[0])) >= reach / 2:
+        return frame_planes
+    thickness_mm = frames[0].thickness or _DRIFT_MM
+    runs = [[frame_planes[0]]]
+    for previous, plane in itertools.pairwise(frame_planes):
+        if (
+            not _are_parallel(previous[0], plane[0])
+            or abs(_position_along_normal(plane[0]) - _position_along_normal(previous[0])) >= thickness_mm / 2
+        ):
             runs.append([])
         runs[-1].append(plane)
     slices = []
     for run in runs:
-        whole = [frame for plane in run for frame in plane]
-        close = all(math.dist(plane[0].position, whole[0].position) < reach for plane in run)
-        slices += [whole] if close and _is_beat(whole) else run
+        run_frames = [frame for plane in run for frame in plane]
+        is_close = all(math.dist(plane[0].position, run_frames[0].position) < thickness_mm for plane in run)
+        slices += [run_frames] if is_close and _is_cardiac_cycle(run_frames) else run
     return slices
 
 
-def _kinds(frames: list[Frame]) -> list[list[Frame]]:
+def _group_by_image_type(frames: list[Frame]) -> list[list[Frame]]:
     """Group the frames of a series by kind of image, size and echo; echo times may jitter."""
-    times = sorted({frame.echo_ms or 0 for frame in frames})
-    apart = (step > _JITTER_MS for step in _steps(times))
-    echoes = dict(zip(times, itertools.accumulate(apart, initial=0), strict=True))
-    found = _grouped(frames, lambda frame: (frame.kind, frame.size, echoes[frame.echo_ms or 0]))
-    return sorted(found, key=lambda each: (each[0].kind, each[0].echo_ms or 0))
+    echo_times = sorted({frame.echo_ms or 0 for frame in frames})
+    is_new_echo = (step > _JITTER_MS for step in _differences(echo_times))
+    echoes = dict(zip(echo_times, itertools.accumulate(is_new_echo, initial=0), strict=True))
+    groups = _group_by(frames, lambda frame: (frame.kind, frame.size, echoes[frame.echo_ms or 0]))
+    return sorted(groups, key=lambda group: (group[0].kind, group[0].echo_ms or 0))
 
 
-def _labelled(found: Sequence[tuple[tuple[int, ...], Cine]]) -> list[Cine]:
-    """Name each cine by those of its series, kind, slice and repeat in which the cines differ."""
-    keys = [key for key, cine in found if cine.fault not in (SINGLE, VOLUME)]
+def _label_cines(keyed_cines: Sequence[tuple[tuple[int, ...], Cine]]) -> list[Cine]:
+    """Label each cine by whichever of series, image type, slice and repeat vary among the cines."""
+    keys = [key for key, cine in keyed_cines if cine.fault not in (SINGLE, VOLUME)]
     varies = [len(set(column)) > 1 for column in zip(*keys, strict=True)]
-    cines, others = [], itertools.count(1)
-    for key, cine in found:
-        parts = zip(("series-{}", "kind-{}", "slice-{:02}", "repeat-{}"), key, varies, strict=False)
-        words = [form.format(n) for form, n, used in parts if used and (n > 1 or not form.startswith("repeat"))]
-        if any(varies) and key and not words:
-            words = [f"slice-{key[2]:02}"]
+    templates = ("series-{}", "kind-{}", "slice-{:02}", "repeat-{}")
+    other_numbers = itertools.count(1)
+    cines = []
+    for key, cine in keyed_cines:
+        tokens = []
+        for template, number, is_varying in zip(templates, key, varies, strict=False):
+            is_first_repeat = template.startswith("repeat") and number <= 1
+            if is_varying and not is_first_repeat:
+                tokens.append(template.format(number))
+        if any(varies) and key and not tokens:
+            tokens = [f"slice-{key[2]:02}"]
         if cine.fault in (SINGLE, VOLUME):
-            words = [f"other-{next(others)}"] if len(found) > 1 else []
-        cines.append(replace(cine, label="-".join(words)))
+            tokens = [f"other-{next(other_numbers)}"] if len(keyed_cines) > 1 else []
+        cines.append(replace(cine, label="-".join(tokens)))
     return cines
 
 
-def _grouped[T](items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
+def _group_by[T](items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
     groups: dict[Hashable, list[T]] = {}
     for item in items:
         groups.setdefault(key(item), []).append(item)
     return list(groups.values())
 
 
-def _noted(cine: Cine, note: Note) -> Cine:
+def _add_note(cine: Cine, note: Note) -> Cine:
     return replace(cine, notes=(*cine.notes, note))
 
 
 def in_one_plane(frames: Sequence[Frame]) -> bool:
     """Whether all frames show the same plane, allowing for rounding."""
-    return len(planes(frames)) <= 1
+    return len(group_by_plane(frames)) <= 1
 
 
-def planes(frames: Sequence[Frame]) -> list[list[Frame]]:
+def group_by_plane(frames: Sequence[Frame]) -> list[list[Frame]]:
     """Group frames by the plane they show, allowing for rounding; parallel planes come in their order in space."""
     if not all(frame.position for frame in frames):
-        levels = _grouped(frames, lambda frame: None if frame.level is None else round(frame.level, 1))
+        levels = _group_by(frames, lambda frame: None if frame.level is None else round(frame.level, 1))
         return sorted(levels, key=lambda plane: plane[0].level or 0)
-    found: list[list[Frame]] = []
+    frame_planes: list[list[Frame]] = []
     cells: dict[tuple[int, ...], list[list[Frame]]] = {}  # cubes of 1 mm, so that only neighbours are compared
-    for same in _grouped(frames, lambda frame: (frame.position, frame.orientation)):
-        cell = tuple(map(math.floor, same[0].position))
-        around = itertools.product(*((each - 1, each, each + 1) for each in cell))
-        plane = next((plane for near in around for plane in cells.get(near, ()) if _coincide(plane[0], same[0])), None)
+    for same_pose in _group_by(frames, lambda frame: (frame.position, frame.orientation)):
+        cell = tuple(map(math.floor, same_pose[0].position))
+        neighbours = itertools.product(*((coordinate - 1, coordinate, coordinate + 1) for coordinate in cell))
+        plane = next(
+            (plane for near in neighbours for plane in cells.get(near, ()) if _coincide(plane[0], same_pose[0])), None
+        )
         if plane is None:
-            found.append(same)
-            cells.setdefault(cell, []).append(same)
+            frame_planes.append(same_pose)
+            cells.setdefault(cell, []).append(same_pose)
         else:
-            plane += same
+            plane += same_pose
     stacks: list[list[list[Frame]]] = []
-    for plane in sorted(found, key=lambda plane: min(frame.number or 0 for frame in plane)):
-        if stack := next((each for each in stacks[-8:] if _parallel(each[0][0], plane[0])), None):
+    for plane in sorted(frame_planes, key=lambda plane: min(frame.number or 0 for frame in plane)):
+        if stack := next((candidate for candidate in stacks[-8:] if _are_parallel(candidate[0][0], plane[0])), None):
             stack.append(plane)
         else:
             stacks.append([plane])
-    return [plane for stack in stacks for plane in sorted(stack, key=lambda plane: _depth(plane[0]))]
+    return [plane for stack in stacks for plane in sorted(stack, key=lambda plane: _position_along_normal(plane[0]))]
 
 
-def _coincide(one: Frame, other: Frame) -> bool:
-    allowed = min(_JITTER_MM, one.thickness / 4) if one.thickness else _JITTER_MM
-    return math.dist(one.position, other.position) <= allowed and _parallel(one, other)
+def _coincide(frame: Frame, other: Frame) -> bool:
+    tolerance_mm = min(_JITTER_MM, frame.thickness / 4) if frame.thickness else _JITTER_MM
+    return math.dist(frame.position, other.position) <= tolerance_mm and _are_parallel(frame, other)
 
 
-def _parallel(one: Frame, other: Frame) -> bool:
-    return all(abs(a - b) <= _JITTER_COSINE for a, b in zip(one.orientation, other.orientation, strict=False))
+def _are_parallel(frame: Frame, other: Frame) -> bool:
+    return all(abs(a - b) <= _JITTER_COSINE for a, b in zip(frame.orientation, other.orientation, strict=False))
 
 
-def _depth(frame: Frame) -> float:
-    """The position of a plane along its normal, in mm."""
-    (a, b, c, d, e, f), (x, y, z) = frame.orientation or (1, 0, 0, 0, 1, 0), frame.position
-    return x * (b * f - c * e) + y * (c * d - a * f) + z * (a * e - b * d)
+def _position_along_normal(frame: Frame) -> float:
+    """Return the position of a plane along its normal (the cross product of its direction cosines), in mm."""
+    row_x, row_y, row_z, column_x, column_y, column_z = frame.orientation or (1, 0, 0, 0, 1, 0)
+    x, y, z = frame.position
+    normal_x = row_y * column_z - row_z * column_y
+    normal_y = row_z * column_x - row_x * column_z
+    normal_z = row_x * column_y - row_y * column_x
+    return x * normal_x + y * normal_y + z * normal_z
 
 
-def _in_time(plane: list[Frame], pixels: Callable[[Frame], Hashable]) -> list[Cine]:
+def _cines_of_slice(plane: list[Frame], pixels: Callable[[Frame], Hashable]) -> list[Cine]:
     """Return the cine of a plane; several if it was acquired more than once."""
-    inversions = _axis([frame.inversion_ms for frame in plane])
+    inversions = _varying_values([frame.inversion_ms for frame in plane])
     if 2 * len(set(inversions)) > len(plane) > 2 and max(inversions) > 2 * min(inversions):
         return [Cine(tuple(plane), fault=_INVERSIONS)]
-    gated = len({(frame.trigger_ms, frame.phase) for frame in plane}) > 1
+    is_gated = len({(frame.trigger_ms, frame.phase) for frame in plane}) > 1
     frames = []
-    # without such times, equal pictures with different numbers are a pause, and not copies
-    for tied in _grouped(plane, lambda each: (each.trigger_ms, each.phase, each.clock_s, gated or each.number)):
-        several = len({frame.path for frame in tied}) > 1
-        frames += [copies[0] for copies in _grouped(tied, pixels)] if several else tied
-    cines = _ordered(frames) if len(frames) > 1 else [Cine(tuple(frames), fault=SINGLE)]
-    doubts = {
+    # Without cardiac gating, equal images with different instance numbers are a pause, not duplicates.
+    for tied in _group_by(
+        plane, lambda frame: (frame.trigger_ms, frame.phase, frame.clock_s, is_gated or frame.number)
+    ):
+        spans_files = len({frame.path for frame in tied}) > 1
+        frames += [copies[0] for copies in _group_by(tied, pixels)] if spans_files else tied
+    cines = _order_by_time(frames) if len(frames) > 1 else [Cine(tuple(frames), fault=SINGLE)]
+    note_applies = {
         _COPIES: len(frames) < len(plane),
         _JOINED: len({frame.series for frame in plane}) > 1,
-        _DRIFT: len(planes(plane)) > 1,
+        _DRIFT: len(group_by_plane(plane)) > 1,
     }
-    notes = [note for note, applies in doubts.items() if applies]
+    notes = [note for note, applies in note_applies.items() if applies]
     return [replace(cine, notes=(*cine.notes, *notes)) for cine in cines]
 
 
-def _ordered(frames: list[Frame]) -> list[Cine]:
-    triggers, phases = _axis([each.trigger_ms for each in frames]), _axis([each.phase for each in frames])
-    clocks, numbers = _axis(clock(frames)), _axis([each.number for each in frames])
-    if _even(triggers):
-        return [_by(frames, triggers)]
-    if _distinct(phases):
-        one_beat = bool(triggers) and min(_steps([each.trigger_ms or 0 for each in _sorted(frames, phases)])) > 0
-        return [_by(frames, triggers if one_beat else phases)]
-    if _runs_on(clocks, frames):  # real-time imaging or perfusion, in which trigger times begin anew with each beat
-        return [Cine(_sorted(frames, clocks))]
-    if not (axis := triggers or phases):
-        if not _distinct(numbers):
+def _order_by_time(frames: list[Frame]) -> list[Cine]:
+    """Sort the frames of one slice by their most reliable time axis; repeated acquisitions give a cine each."""
+    triggers = _varying_values([frame.trigger_ms for frame in frames])
+    phases = _varying_values([frame.phase for frame in frames])
+    clocks = _varying_values(acquisition_times(frames))
+    instance_numbers = _varying_values([frame.number for frame in frames])
+    has_position = bool(frames[0].position)  # ultrasound stills have trigger times too, but no position
+    if _are_evenly_spaced(triggers):
+        return [_build_cine(frames, triggers)]
+    if _are_distinct(phases):
+        triggers_by_phase = [frame.trigger_ms or 0 for frame in _sort_frames(frames, phases)]
+        is_one_beat = bool(triggers) and min(_differences(triggers_by_phase)) > 0
+        return [_build_cine(frames, triggers if is_one_beat else phases)]
+    if _is_continuous(clocks, frames):  # real-time imaging or perfusion, in which trigger times restart with each beat
+        return [Cine(_sort_frames(frames, clocks))]
+
+    time_axis = triggers or phases
+    if not time_axis:
+        if not _are_distinct(instance_numbers):
             return [Cine(tuple(frames), timed=False, fault=_UNORDERED)]
-        if len({each.path for each in frames}) == 1:
-            return [Cine(_sorted(frames, numbers))]
-        return [Cine(_sorted(frames, numbers), timed=len(frames) > 2 and bool(frames[0].position), notes=(_UNTIMED,))]
-    times = dict(zip(frames, axis, strict=True))
-    for parts in _acquisitions(frames, times, clocks, numbers):
-        each = [[times[frame] for frame in part] for part in parts]
-        overlap = len(parts) > 1 and max(map(min, each)) < min(map(max, each))
-        if overlap and all(map(_even if _distinct(axis) else _distinct, each)):
-            return [_noted(_by(part, mine), _REPEATED) for part, mine in zip(parts, each, strict=True)]
-    placed = bool(frames[0].position)  # ultrasound stills have trigger times too, but no position
-    if not _distinct(axis):
-        return [Cine(tuple(frames), timed=placed or len(set(axis)) <= len(axis) / 2, fault=_TIED)]
-    cine = _by(frames, axis)
-    return [replace(cine, timed=placed or not _distinct(numbers) or cine.frames == _sorted(frames, numbers))]
+        if len({frame.path for frame in frames}) == 1:
+            return [Cine(_sort_frames(frames, instance_numbers))]
+        return [Cine(_sort_frames(frames, instance_numbers), timed=len(frames) > 2 and has_position, notes=(_UNTIMED,))]
+
+    time_by_frame = dict(zip(frames, time_axis, strict=True))
+    is_one_acquisition = _are_evenly_spaced if _are_distinct(time_axis) else _are_distinct
+    for acquisitions in _propose_acquisitions(frames, time_by_frame, clocks, instance_numbers):
+        acquisition_times_ms = [[time_by_frame[frame] for frame in acquisition] for acquisition in acquisitions]
+        latest_start = max(map(min, acquisition_times_ms))
+        earliest_end = min(map(max, acquisition_times_ms))
+        is_overlapping = len(acquisitions) > 1 and latest_start < earliest_end
+        if is_overlapping and all(map(is_one_acquisition, acquisition_times_ms)):
+            pairs = zip(acquisitions, acquisition_times_ms, strict=True)
+            return [_add_note(_build_cine(acquisition, times), _REPEATED) for acquisition, times in pairs]
+
+    if not _are_distinct(time_axis):
+        is_timed = has_position or len(set(time_axis)) <= len(time_axis) / 2
+        return [Cine(tuple(frames), timed=is_timed, fault=_TIED)]
+    cine = _build_cine(frames, time_axis)
+    is_timed = (
+        has_position or not _are_distinct(instance_numbers) or cine.frames == _sort_frames(frames, instance_numbers)
+    )
+    return [replace(cine, timed=is_timed)]
 
 
-def _acquisitions(
+def _propose_acquisitions(
     frames: list[Frame], times: dict[Frame, float], clocks: list[float], numbers: list[float]
 ) -> Iterator[list[list[Frame]]]:
     """Yield the ways in which frames of one slice might be several acquisitions, the most explicit first."""
-    frames_in_order = _sorted(frames, numbers) if numbers else frames
+    frames_in_order = _sort_frames(frames, numbers) if numbers else frames
     for values in zip(*(frame.repeats for frame in frames_in_order), strict=True):
-        pairs = _grouped(zip(values, frames_in_order, strict=True), lambda pair: pair[0])
+        pairs = _group_by(zip(values, frames_in_order, strict=True), lambda pair: pair[0])
         yield [[frame for _, frame in group] for group in pairs]
-    yield _grouped(frames_in_order, lambda frame: frame.path)
-    yield _grouped(frames_in_order, lambda frame: frame.phase)
-    yield _grouped(frames_in_order, lambda frame: frame.clock_s)
-    for order in filter(_distinct, (clocks, numbers)):  # a new acquisition begins where the time falls back
+    yield _group_by(frames_in_order, lambda frame: frame.path)
+    yield _group_by(frames_in_order, lambda frame: frame.phase)
+    yield _group_by(frames_in_order, lambda frame: frame.clock_s)
+    for order in filter(_are_distinct, (clocks, numbers)):  # a new acquisition begins where the time falls back
         runs: list[list[Frame]] = []
-        for frame in _sorted(frames, order):
+        for frame in _sort_frames(frames, order):
             if not runs or times[frame] <= times[runs[-1][-1]]:
                 runs.append([])
             runs[-1].append(frame)
         yield runs
 
 
-def _by(frames: list[Frame], times: list[float]) -> Cine:
+def _build_cine(frames: list[Frame], times: list[float]) -> Cine:
     """Return the cine in order of its trigger times or phases, with a note on gaps and contradictions."""
-    cine = Cine(_sorted(frames, times))
-    steps = _steps(sorted(times))
-    usual = statistics.median_low(steps)
-    regular = sum(abs(step - usual) <= 0.2 * usual for step in steps)
-    if max(steps) > 1.7 * usual and 2 * regular > len(steps):
-        cine = _noted(cine, _GAP)
-    phases = _axis([frame.phase for frame in cine.frames])
-    return _noted(cine, _CONTRADICTION) if _distinct(phases) and phases != sorted(phases) else cine
+    cine = Cine(_sort_frames(frames, times))
+    steps = _differences(sorted(times))
+    median_step = statistics.median_low(steps)
+    num_regular_steps = sum(abs(step - median_step) <= 0.2 * median_step for step in steps)
+    if max(steps) > 1.7 * median_step and 2 * num_regular_steps > len(steps):
+        cine = _add_note(cine, _GAP)
+    phases = _varying_values([frame.phase for frame in cine.frames])
+    return _add_note(cine, _CONTRADICTION) if _are_distinct(phases) and phases != sorted(phases) else cine
 
 
-def clock(frames: Sequence[Frame]) -> list[float | None]:
-    """Return the time of day of each frame in seconds, counted on past midnight."""
+def acquisition_times(frames: Sequence[Frame]) -> list[float | None]:
+    """Return the time of day of each frame in seconds; times after midnight continue beyond 24 hours."""
     latest = max(frame.clock_s or 0 for frame in frames)
-    return [
-        None if frame.clock_s is None else frame.clock_s + _DAY_S * (latest - frame.clock_s > _DAY_S / 2)
-        for frame in frames
-    ]
+    times_s: list[float | None] = []
+    for frame in frames:
+        time_s = frame.clock_s
+        if time_s is not None and latest - time_s > _DAY_S / 2:
+            time_s += _DAY_S
+        times_s.append(time_s)
+    return times_s
 
 
-def _axis(values: Sequence[float | None]) -> list[float]:
-    """Return the values if all are known and they are not all the same; else nothing."""
+def _varying_values(values: Sequence[float | None]) -> list[float]:
+    """Return the values if they can serve as a time axis (all known, not all equal); else an empty list."""
     known = [value for value in values if value is not None]
     return known if len(known) == len(values) and len(set(known)) > 1 else []
 
 
-def _sorted(frames: Sequence[Frame], values: Sequence[float]) -> tuple[Frame, ...]:
+def _sort_frames(frames: Sequence[Frame], values: Sequence[float]) -> tuple[Frame, ...]:
     return tuple(frame for _, frame in sorted(zip(values, frames, strict=True), key=lambda pair: pair[0]))
 
 
-def _steps(values: Sequence[float]) -> list[float]:
+def _differences(values: Sequence[float]) -> list[float]:
     return [later - earlier for earlier, later in itertools.pairwise(values)]
 
 
-def _distinct(values: Sequence[float]) -> bool:
+def _are_distinct(values: Sequence[float]) -> bool:
     return len(set(values)) == len(values) > 1
 
 
-def _even(values: Sequence[float]) -> bool:
+def _are_evenly_spaced(values: Sequence[float]) -> bool:
     """Whether no two values are much closer than the others, as they are if two acquisitions are mixed."""
-    return _distinct(values) and min(steps := _steps(sorted(values))) >= 0.75 * statistics.mean(steps)
-
-
-def _runs_on(clocks: list[float], frames: list[Frame]) -> bool:
-    """Whether the clock advances from frame to frame without a pause, faster than one takes single pictures."""
-    if len(clocks) < 3 or not _distinct(clocks):
+    if not _are_distinct(values):
         return False
-    steps = _steps(sorted(clocks))
-    usual = statistics.median(steps)
-    return max(steps) <= 3.5 * usual and (usual < 0.5 or bool(frames[0].position))
+    steps = _differences(sorted(values))
+    return min(steps) >= 0.75 * statistics.mean(steps)
+
+
+def _is_continuous(clocks: list[float], frames: list[Frame]) -> bool:
+    """Whether the acquisition time advances without a pause, and faster than an operator takes still images."""
+    if len(clocks) < 3 or not _are_distinct(clocks):
+        return False
+    steps = _differences(sorted(clocks))
+    median_step_s = statistics.median(steps)
+    return max(steps) <= 3.5 * median_step_s and (median_step_s < 0.5 or bool(frames[0].position))

@@ -17,7 +17,7 @@ def read_class_masks(source: Source, frames: Sequence[int]) -> Array:
     """Read the requested frames as class indices.
 
     Ties go to the earlier class, and pixels that no file covers to the first, the background, as in the ovarian fork of
-    Vivim. A background without a file is as bright as the others together are dark.
+    Vivim. If the background has no file, its brightness is the frame's maximum minus the sum of the other classes.
 
     Args:
         source: ``paths`` holds, frame after frame, one file for each of its ``values``; ``""`` is an empty mask.
@@ -29,46 +29,46 @@ def read_class_masks(source: Source, frames: Sequence[int]) -> Array:
     Raises:
         DataError: a file cannot be read, or the files of a frame, or the frames, differ in size.
     """
-    count = len(source.values)
-    masks = [_of_frame(source.paths[frame * count : (frame + 1) * count]) for frame in frames]
+    num_classes = len(source.values)
+    masks = [_merge_class_files(source.paths[frame * num_classes : (frame + 1) * num_classes]) for frame in frames]
     for frame, mask in zip(frames, masks, strict=True):
         if mask.shape != masks[0].shape:
             raise DataError(
-                f"The masks of frame {frame} are {_size(mask)} pixels while those of frame {frames[0]} are "
-                f"{_size(masks[0])} ({source.paths[frame * count]}). Give all frames of a case one size."
+                f"The masks of frame {frame} are {_format_size(mask)} pixels while those of frame {frames[0]} are "
+                f"{_format_size(masks[0])} ({source.paths[frame * num_classes]}). Give all frames of a case one size."
             )
     return np.stack(masks)
 
 
-def _of_frame(paths: Sequence[str]) -> Array:
-    """The class of each pixel of one frame."""
+def _merge_class_files(paths: Sequence[str]) -> Array:
+    """Return the class index of each pixel of one frame, given one file per class."""
     layers: dict[int, Array] = {}
-    for number, path in enumerate(paths):
+    for class_index, path in enumerate(paths):
         if not path:
             continue
-        layers[number] = _to_white(read_raw_mask(path))
+        layers[class_index] = _scale_to_white(read_raw_mask(path))
     size = next(iter(layers.values())).shape
-    for number, layer in layers.items():
+    for class_index, layer in layers.items():
         if layer.shape != size:
             first = paths[next(iter(layers))]
             raise DataError(
-                f"The mask {paths[number]} is {_size(layer)} pixels while {first} is {size[1]}x{size[0]}: the "
-                "masks of a frame must have one size. Export them again."
+                f"The mask {paths[class_index]} is {_format_size(layer)} pixels while {first} is {size[1]}x{size[0]}: "
+                "the masks of a frame must have one size. Export them again."
             )
     empty = np.zeros(size, np.int32)
-    stacked = np.stack([layers.get(number, empty) for number in range(len(paths))])
+    stacked = np.stack([layers.get(class_index, empty) for class_index in range(len(paths))])
     if not paths[0]:
         stacked[0] = stacked.max() - stacked[1:].sum(0)
     classes: Array = stacked.argmax(0).astype(np.uint8)
     return classes
 
 
-def _to_white(raw: Array) -> Array:
-    """One file with its objects at 255, even if they were 1 or 65535, so that all files are equally bright."""
+def _scale_to_white(raw: Array) -> Array:
+    """Scale a mask so that its foreground is 255, even if stored as 1 or 65535, to make the files comparable."""
     grey = (raw.max(axis=-1) if raw.ndim == 3 else raw).astype(np.int64)
-    top = int(grey.max(initial=1))
-    return grey if LEAST_WHITE <= top <= 255 else grey * 255 // top
+    maximum = int(grey.max(initial=1))
+    return grey if LEAST_WHITE <= maximum <= 255 else grey * 255 // maximum
 
 
-def _size(mask: Array) -> str:
+def _format_size(mask: Array) -> str:
     return f"{mask.shape[1]}x{mask.shape[0]}"

@@ -1,4 +1,4 @@
-"""What the readers of NIfTI, NRRD and TIFF share: reporting damage, and turning values into pictures or classes."""
+"""Helpers of the NIfTI, NRRD and TIFF readers: errors for damaged files, and conversion to uint8 images or labels."""
 
 import math
 from collections.abc import Iterable, Iterator
@@ -24,38 +24,42 @@ def report_damage(kind: str, path: str) -> Iterator[None]:
         raise
     except Exception as error:  # the libraries, gzip and zlib raise nearly anything on damaged data
         raise_if_unavailable(error, subject)
-        said = str(error).replace(str(path), Path(path).name)  # a server could not hide a path that is cut off
-        cause = " ".join(f"{type(error).__name__}: {said}".split())[:120]
+        message = str(error).replace(str(path), Path(path).name)  # a server could not hide a path that is cut off
+        cause = " ".join(f"{type(error).__name__}: {message}".split())[:120]
         details = for_commands(f" ({cause})")
         raise DataError(
             f"{subject} cannot be read{details}: it is truncated, damaged or not a {kind} file. {REMEDY}"
         ) from error
 
 
-def find_extremes(pictures: Iterable[Array], what: str) -> tuple[float, float]:
-    """Return the smallest and the largest finite value. DataError, which begins with ``what``: they do not differ."""
+def find_extremes(images: Iterable[Array], subject: str) -> tuple[float, float]:
+    """Return the minimum and maximum finite value.
+
+    Raises:
+        DataError: all values are equal; the message begins with ``subject``.
+    """
     low = math.inf
     high = -math.inf
-    for picture in pictures:
-        if (finite := picture[np.isfinite(picture)]).size:
+    for image in images:
+        if (finite := image[np.isfinite(image)]).size:
             low = min(low, float(finite.min()))
             high = max(high, float(finite.max()))
     if not low < high:
-        raise DataError(f"{what} shows nothing: it holds one value everywhere. {REMEDY}")
+        raise DataError(f"{subject} shows nothing: it holds one value everywhere. {REMEDY}")
     return low, high
 
 
 def scale_to_bytes(values: Array, black: float, white: float) -> Array:
     """Map values linearly to uint8; those that are not finite become black."""
-    shares = np.nan_to_num((values.astype(np.float64) - black) / (white - black), posinf=0, neginf=0)
-    return np.asarray(np.round(255 * shares), np.uint8)
+    fractions = np.nan_to_num((values.astype(np.float64) - black) / (white - black), posinf=0, neginf=0)
+    return np.asarray(np.round(255 * fractions), np.uint8)
 
 
 def require_integers(values: Array, path: str) -> Array:
     """Return the values of a mask as integers. DataError: they are not, beyond the rounding of a stored scale."""
     if values.dtype.kind != "f":
         return values
-    whole: Array = np.rint(values)
-    if not np.allclose(values, whole, atol=1e-3):
+    rounded: Array = np.rint(values)
+    if not np.allclose(values, rounded, atol=1e-3):
         raise DataError(f"The mask {path} holds values that are not integers. Store class numbers.")
-    return whole.astype(np.int64)
+    return rounded.astype(np.int64)

@@ -13,15 +13,17 @@ _NOT_CLIPS = (".csv", ".json", ".md", ".pdf", ".txt", ".xml", ".zip")  # recogni
 def reader_by_name(name: str) -> str:
     """Return the reader for the ending of a file name; empty if the ending is unknown."""
     name = name.lower()
-    of_clips = next((reader for reader, spec in formats().items() if name.endswith(spec.suffixes)), "")
-    return of_clips or ("frames" if name.endswith(frame_files.SUFFIXES) else "")
+    video_reader = next((reader for reader, spec in formats().items() if name.endswith(spec.suffixes)), "")
+    return video_reader or ("frames" if name.endswith(frame_files.SUFFIXES) else "")
 
 
 def clip_reader(path: Path) -> str:
-    """Return the reader for a file with a whole clip, by its ending or else by its content; empty for none."""
+    """Return the name of the reader for a video file, by its suffix or else by its content; empty if there is none."""
     reader = reader_by_name(path.name)
     if reader or path.suffix.lower() in _NOT_CLIPS:
         return "" if reader == "frames" else reader
-    loaded = registry()
-    known = (spec for spec, answer in loaded.asked(ReaderSpec, "recognises", path, []) if answer)
-    return next((loaded.name_of("reader", spec) for spec in known), "")
+    plugins = registry()
+    matching_specs = (
+        spec for spec, is_recognised in plugins.asked(ReaderSpec, "recognises", path, []) if is_recognised
+    )
+    return next((plugins.name_of("reader", spec) for spec in matching_specs), "")

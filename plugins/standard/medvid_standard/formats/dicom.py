@@ -1,8 +1,8 @@
-"""DICOM cines, one frame or many, through pydicom, imported only when such a file is read.
+"""Reader of single-frame and multi-frame DICOM files. pydicom is imported only when such a file is read.
 
-No name, id or date of a patient is put into any result, error text, warning or log: in a damaged header any element may
-hold them, and pydicom quotes what it cannot read. Nor do errors name the path, as exports name files after patients:
-the caller names the case. See also `medvid_standard.formats.dicom_header`.
+No patient name, id or date appears in any result, error message, warning or log: in a damaged header any element may
+hold them, and pydicom quotes what it cannot parse. Errors do not name the path either, as exported files are often
+named after patients; the caller adds the case id. See also `medvid_standard.formats.dicom_header`.
 
 All functions that take a path raise a `DataError` if the file is missing, truncated, damaged or no DICOM file.
 """
@@ -37,16 +37,16 @@ from medvid_standard.formats.dicom_frames import Frame
 from medvid_standard.formats.dicom_header import text
 from medvid_standard.formats.dicom_pixels import (
     Window,
-    bits_of,
+    bits_stored,
     cine_window,
-    converter,
     decoders_for,
     is_shown_as_stored,
+    make_rgb_converter,
     needs_window,
     rescale_frame,
 )
 from medvid_standard.formats.dicom_silence import silent
-from medvid_standard.formats.dicom_storage import DECODING_TAGS, DEFLATED, at_pixels, decode, frames_held
+from medvid_standard.formats.dicom_storage import DECODING_TAGS, DEFLATED, count_stored_frames, decode, is_at_pixel_data
 from medvid_standard.formats.marks import Marks
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ _PLACEHOLDER = "the PatientID is a placeholder, such as ANONYMOUS, so all who ha
 
 
 def recognises(path: Path) -> bool:
-    """Whether a file begins like a DICOM file, with or without preamble, and is not the list of files on a disc."""
+    """Whether a file begins like a DICOM file, with or without preamble, and is not a DICOMDIR (a disc's index)."""
     if path.name.upper() == "DICOMDIR":
         return False
     try:
@@ -95,27 +95,27 @@ def probe(path: str) -> CineInfo:
         DataError: also if the file holds no pixels, or is compressed in a way that nothing installed can read.
     """
     file = stat_dicom(path)
-    found = _header(file, key_fingerprint())
-    if isinstance(found.info, str):  # the cached text may have been worded for another caller
-        found = _read_header(file.path, file.size)
-    if isinstance(found.info, str):
-        raise DataError(found.info)
-    return found.info
+    file_header = _cached_header(file, key_fingerprint())
+    if isinstance(file_header.info, str):  # the cached text may have been worded for another caller
+        file_header = _read_header(file.path, file.size)
+    if isinstance(file_header.info, str):
+        raise DataError(file_header.info)
+    return file_header.info
 
 
 @retry_reads
 def layout(path: str) -> tuple[Frame, ...]:
-    """Return where and when each stored frame of a file was taken; the header is read once for this and `probe`.
+    """Return the position and time of each stored frame. The header is read once for this and `probe`.
 
-    Empty if the file is no image, is a segmentation, or is a video whose header says nothing of single frames.
+    Empty if the file is no image, is a segmentation, or is a video without per-frame metadata.
     """
-    return _header(stat_dicom(path), key_fingerprint()).frames
+    return _cached_header(stat_dicom(path), key_fingerprint()).frames
 
 
 def stored_frames(path: str) -> tuple[Frame, ...]:
     """Return every stored frame of a file, even where `layout` is empty."""
-    if found := layout(path):
-        return found
+    if frames := layout(path):
+        return frames
     count = probe(path).frames
     with open_header(path) as (dataset, _):
         (first,) = dicom_frames.frames_of(dataset, path, 1)
@@ -125,14 +125,16 @@ def stored_frames(path: str) -> tuple[Frame, ...]:
 def is_segmentation(path: str) -> bool:
     """Whether a file is a DICOM Segmentation; not if its header cannot be read."""
     try:
-        return _header(stat_dicom(path), key_fingerprint()).segmentation
+        return _cached_header(stat_dicom(path), key_fingerprint()).segmentation
     except DataError:
         return False
 
 
 class _Header(NamedTuple):
+    """What is cached of a file's header."""
+
     frames: tuple[Frame, ...]
-    info: CineInfo | str  # or why the pixels cannot be read
+    info: CineInfo | str  # a string is the reason why the pixels cannot be read
     segmentation: bool
 
 
@@ -145,13 +147,13 @@ class _PlainHeader(NamedTuple):
 
 
 @functools.lru_cache(maxsize=32768)  # about two kilobytes for each frame that is laid out
-def _header(file: FileVersion, key: str) -> _Header:
-    def learn() -> _PlainHeader:
+def _cached_header(file: FileVersion, key: str) -> _Header:
+    def read_plain_header() -> _PlainHeader:
         frames, info, segmentation = _read_header(file.path, file.size)
-        plain = info if isinstance(info, str) else PlainInfo.pack(info)
-        return _PlainHeader(tuple(replace(frame, path="") for frame in frames), plain, segmentation)
+        plain_info = info if isinstance(info, str) else PlainInfo.pack(info)
+        return _PlainHeader(tuple(replace(frame, path="") for frame in frames), plain_info, segmentation)
 
-    frames, info, segmentation = recall(f"DICOM header {key}", file, _PlainHeader, learn)
+    frames, info, segmentation = recall(f"DICOM header {key}", file, _PlainHeader, read_plain_header)
     if isinstance(info, str):  # a decoder that was missing may have been installed since
         return _read_header(file.path, file.size)
     return _Header(tuple(replace(frame, path=file.path) for frame in frames), info.unpack(), segmentation)
@@ -159,77 +161,80 @@ def _header(file: FileVersion, key: str) -> _Header:
 
 def _read_header(path: str, size: int) -> _Header:
     with open_header(path) as (dataset, file):
-        count = _frames(dataset)
-        described = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
-        if described > 1 and described != count:
+        num_frames = _count_frames(dataset)
+        num_described = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
+        if num_described > 1 and num_described != num_frames:
             raise DataError(
-                f"The {_name_file(path)} describes {described} frames, but its NumberOfFrames is {count}. {REMEDY}"
+                f"The {_describe_file(path)} describes {num_described} frames, but its NumberOfFrames is {num_frames}. "
+                f"{REMEDY}"
             )
         info: CineInfo | str
         try:
-            info = _info(dataset, file, path, size)
+            info = _read_cine_info(dataset, file, path, size)
         except DataError as error:
             info = str(error)
-        masks = dicom_frames.is_segmentation(dataset)
-        single = count == 1 and "Rows" in dataset and not masks
-        backed = isinstance(info, CineInfo) or count == described  # else the count may be any number
-        laid_out = single or (backed and dicom_frames.is_laid_out(dataset))
-        return _Header(dicom_frames.frames_of(dataset, path, count) if laid_out else (), info, masks)
+        holds_masks = dicom_frames.is_segmentation(dataset)
+        is_single_image = num_frames == 1 and "Rows" in dataset and not holds_masks
+        is_count_verified = (
+            isinstance(info, CineInfo) or num_frames == num_described
+        )  # else the count may be any number
+        has_layout = is_single_image or (is_count_verified and dicom_frames.is_laid_out(dataset))
+        return _Header(dicom_frames.frames_of(dataset, path, num_frames) if has_layout else (), info, holds_masks)
 
 
-def _info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> CineInfo:
-    if not at_pixels(file, dataset):
-        raise DataError(f"The {_name_file(path)} holds no pixels: it is truncated, or not an image. {REMEDY}")
-    decoders_for(dataset, _name_file(path))
-    frames = _frames(dataset)
-    held = frames_held(file, dataset, size, frames)
-    if held < frames:
+def _read_cine_info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> CineInfo:
+    if not is_at_pixel_data(file, dataset):
+        raise DataError(f"The {_describe_file(path)} holds no pixels: it is truncated, or not an image. {REMEDY}")
+    decoders_for(dataset, _describe_file(path))
+    frames = _count_frames(dataset)
+    num_stored = count_stored_frames(file, dataset, size, frames)
+    if num_stored < frames:
         raise DataError(
-            f"The {_name_file(path)} declares more frames than it holds: it is truncated or damaged. {REMEDY}"
+            f"The {_describe_file(path)} declares more frames than it holds: it is truncated or damaged. {REMEDY}"
         )
-    timed = header.read_timing(dataset, frames)
-    declared = ultrasound.declared(dataset)
-    notes = [*declared.pop("notes", ()), *timed.notes]
-    if held > frames:
+    timing = header.read_timing(dataset, frames)
+    scale_fields = ultrasound.read_calibration(dataset)
+    notes = [*scale_fields.pop("notes", ()), *timing.notes]
+    if num_stored > frames:
         notes.append("the DICOM file holds more frames than its NumberOfFrames says: the further ones are not read")
     if header.is_placeholder(dataset):
         advice = for_commands(". Name the patients in the column group_id of a manifest")
         notes.append(Remark("doubt", _PLACEHOLDER + advice, code=CineInfo.PLACEHOLDER))
-    info = replace(timed, patient=header.patient(dataset), study=header.study(dataset), **declared)
+    info = replace(timing, patient=header.patient(dataset), study=header.study(dataset), **scale_fields)
     aspect = header.pixel_aspect(dataset, info.spacing)
     return replace(info, notes=tuple(notes), pixel_aspect=aspect, aliases=header.list_aliases(dataset))
 
 
 def size(path: str) -> tuple[int, int]:
     """Return height and width."""
-    with reading(path):
-        dataset, _ = _parsed(stat_dicom(path))
+    with guard_reading(path):
+        dataset, _ = _parse_header(stat_dicom(path))
         return int(dataset.Rows), int(dataset.Columns)
 
 
 def find_deflated(path: str) -> int:
-    """Return where the deflated part of a file begins; 0 if it has none."""
+    """Return the byte offset of the deflated data set; 0 if the transfer syntax is not a deflated one."""
     from pydicom.filereader import read_dataset, read_preamble
 
-    with reading(path), open(path, "rb") as file:
+    with guard_reading(path), open(path, "rb") as file:
         read_preamble(file, force=True)  # read_file_meta_info refuses files without one
         meta = read_dataset(file, False, True, stop_when=lambda tag, *_: tag >> 16 != 2)
         return file.tell() if meta.get("TransferSyntaxUID") == DEFLATED else 0
 
 
 def _check_deflated(path: str, file: BinaryIO) -> None:
-    """Refuse a file that unpacks past the limit. It declares no size, and pydicom unpacks all of it for the header."""
+    """Reject a deflated file that exceeds the size limit: it declares no size, and pydicom inflates all of it."""
     if stat_dicom(path).size * MOST_DEFLATED > limits.UNPACKED_BYTES and (start := find_deflated(path)):
         file.seek(start)
-        what = f"What the {_name_file(path)} unpacks to"
-        pieces = map(zlib.decompressobj(-zlib.MAX_WBITS).decompress, iter(lambda: file.read(2**14), b""))
-        for unpacked in itertools.accumulate(map(len, pieces)):
-            limits.check_bytes(what, unpacked, limits.UNPACKED_BYTES, "Export it uncompressed.")
+        subject = f"What the {_describe_file(path)} unpacks to"
+        chunks = map(zlib.decompressobj(-zlib.MAX_WBITS).decompress, iter(lambda: file.read(2**14), b""))
+        for num_bytes in itertools.accumulate(map(len, chunks)):
+            limits.check_bytes(subject, num_bytes, limits.UNPACKED_BYTES, "Export it uncompressed.")
 
 
 def release() -> None:
-    """Forget what was kept of all files: where text is burned in, and parts of their headers."""
-    for cached in (_marks, _header, _parsed, _window):
+    """Clear the caches of headers, grey windows and burned-in annotations."""
+    for cached in (_find_marks, _cached_header, _parse_header, _cached_window):
         cached.cache_clear()
 
 
@@ -246,33 +251,36 @@ def read(path: str, frames: Sequence[int]) -> Array:
         DataError: as there, and as in `marks`.
     """
     images = read_as_recorded(path, frames)
-    return found.black_out(images) if len(images) and (found := marks([path])) else images
+    if not len(images):
+        return images
+    burned_in = marks([path])
+    return burned_in.black_out(images) if burned_in else images
 
 
 def marks(paths: Sequence[str]) -> Marks | None:
-    """Return what is burned into a cine, given its one file or those of its frames; None if it is not ultrasound.
+    """Return the burned-in annotations of a cine, given its file or those of its frames; None unless ultrasound.
 
     Raises:
         DataError: a file cannot be read; or text cannot be told from tissue, as in a screenshot.
     """
-    return _marks(*(stat_dicom(paths[number]) for number in looked_at(len(paths))))
+    return _find_marks(*(stat_dicom(paths[index]) for index in looked_at(len(paths))))
 
 
 @functools.lru_cache(maxsize=65536)  # about a kilobyte each
-def _marks(*files: FileVersion) -> Marks | None:
+def _find_marks(*files: FileVersion) -> Marks | None:
     first = files[0].path
-    with reading(first):
-        dataset, _ = _parsed(files[0])
-        frames = _frames(dataset)
+    with guard_reading(first):
+        dataset, _ = _parse_header(files[0])
+        frames = _count_frames(dataset)
         if frames == len(files) == 1 and header.is_screenshot(dataset):
             raise DataError(f"The DICOM file is a screenshot: {Marks.UNSAFE}")
         if not ultrasound.is_ultrasound(dataset) or max(dataset.Rows, dataset.Columns) <= _TOO_SMALL_FOR_TEXT:
             return None
         regions = ultrasound.region_boxes(dataset, ultrasound.SECTORS)
         strips = ultrasound.region_boxes(dataset, ultrasound.STRIPS)
-    images = [read_through(path, looked_at(frames), window([first])) for path, _, _ in files]
-    alike = [each for each in images if each.shape == images[0].shape]
-    return Marks.find(np.concatenate(alike) if len(alike) > 1 else alike[0], regions, strips)
+    images = [read_windowed(path, looked_at(frames), window([first])) for path, _, _ in files]
+    same_size = [clip for clip in images if clip.shape == images[0].shape]
+    return Marks.find(np.concatenate(same_size) if len(same_size) > 1 else same_size[0], regions, strips)
 
 
 def read_identifiers(path: str) -> list[str]:
@@ -287,85 +295,94 @@ def read_as_recorded(path: str, frames: Sequence[int]) -> Array:
     Raises:
         DataError: also if the file does not say how to display its values.
     """
-    return read_through(path, frames, window([path]))
+    return read_windowed(path, frames, window([path]))
 
 
 def window(paths: Sequence[str], stored: Sequence[int] = ()) -> Window | None:
-    """Return the grey window of a cine, given the file and stored number of each frame, or just its one file.
+    """Return the grey window (VOI LUT) of a cine, given each frame's file and index in it, or its only file.
 
-    MR that names no window gets one from its values.
+    For MR without a window in the header, the window is computed from the pixel values.
     """
-    return _window(stat_dicom(paths[0]), tuple(paths), tuple(stored))
+    return _cached_window(stat_dicom(paths[0]), tuple(paths), tuple(stored))
 
 
 @functools.lru_cache(maxsize=256)
-def _window(first: FileVersion, paths: tuple[str, ...], stored: tuple[int, ...]) -> Window | None:
-    with reading(paths[0]):
-        dataset, _ = _parsed(first)
-        described = range(len(dataset.get("PerFrameFunctionalGroupsSequence") or ()))
-        frames = zip(paths, stored, strict=True) if stored else ((paths[0], number) for number in described)
-        rescales = (header.rescale(header.of_frame(_parsed(stat_dicom(path))[0], number)) for path, number in frames)
-        found = cine_window(dataset, stored[0] if stored else 0, rescales)
-        if found is None and needs_window(dataset):
-            every = zip(paths, stored, strict=True) if stored else ((paths[0], n) for n in range(_frames(dataset)))
-            return _measure_window(every)
-        return found
+def _cached_window(first: FileVersion, paths: tuple[str, ...], stored: tuple[int, ...]) -> Window | None:
+    with guard_reading(paths[0]):
+        dataset, _ = _parse_header(first)
+        num_described = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
+
+        def locate_frames(num_frames: int) -> Iterable[tuple[str, int]]:
+            if stored:
+                return zip(paths, stored, strict=True)
+            return ((paths[0], index) for index in range(num_frames))
+
+        rescales = (
+            header.rescale(header.frame_lookup(_parse_header(stat_dicom(path))[0], index))
+            for path, index in locate_frames(num_described)
+        )
+        header_window = cine_window(dataset, stored[0] if stored else 0, rescales)
+        if header_window is None and needs_window(dataset):
+            return _measure_window(locate_frames(_count_frames(dataset)))
+        return header_window
 
 
 def _measure_window(frames: Iterable[tuple[str, int]]) -> Window:
-    """Return a window from the lowest to the highest value of these frames, each given as its file and number."""
-    low, high = np.inf, -np.inf
-    for path, own in itertools.groupby(frames, key=lambda frame: frame[0]):
-        dataset, start = _parsed(stat_dicom(path))
-        numbers = sorted({number for _, number in own})
-        for number, pixels in zip(numbers, decode(path, start, dataset, numbers, _name_file(path)), strict=True):
-            values = rescale_frame(pixels, dataset, number)
-            low, high = min(low, values.min()), max(high, values.max())
+    """Return a window from the minimum to the maximum of these frames, each given as its file and its index there."""
+    low = np.inf
+    high = -np.inf
+    for path, file_frames in itertools.groupby(frames, key=lambda frame: frame[0]):
+        dataset, start = _parse_header(stat_dicom(path))
+        indices = sorted({index for _, index in file_frames})
+        for index, pixels in zip(indices, decode(path, start, dataset, indices, _describe_file(path)), strict=True):
+            values = rescale_frame(pixels, dataset, index)
+            low = min(low, values.min())
+            high = max(high, values.max())
     return Window((float(low) + float(high)) / 2, float(high) - float(low) or 1.0, "LINEAR_EXACT")
 
 
 def is_deep(path: str) -> bool:
-    """Whether a file holds grey values that need a window, and no text to hide."""
-    with reading(path):
-        dataset, _ = _parsed(stat_dicom(path))
+    """Whether a file holds grey values of high bit depth, which need a window, and no burned-in text to hide."""
+    with guard_reading(path):
+        dataset, _ = _parse_header(stat_dicom(path))
         is_grey = str(dataset.PhotometricInterpretation).startswith("MONOCHROME")
-        is_screenshot = _frames(dataset) == 1 and header.is_screenshot(dataset)
+        is_screenshot = _count_frames(dataset) == 1 and header.is_screenshot(dataset)
         return is_grey and not (is_shown_as_stored(dataset) or ultrasound.is_ultrasound(dataset) or is_screenshot)
 
 
 def read_values(path: str, frame: int) -> Array:
     """Read a grey frame before any window, float [H,W], with larger values brighter."""
-    with reading(path):
-        dataset, start = _parsed(stat_dicom(path))
-        (pixels,) = decode(path, start, dataset, [frame], _name_file(path))
+    with guard_reading(path):
+        dataset, start = _parse_header(stat_dicom(path))
+        (pixels,) = decode(path, start, dataset, [frame], _describe_file(path))
         values = rescale_frame(pixels, dataset, frame).astype(float)
         return -values if dataset.PhotometricInterpretation == "MONOCHROME1" else values
 
 
-def read_through(path: str, frames: Sequence[int], grey: Window | None) -> Array:
+def read_windowed(path: str, frames: Sequence[int], grey_window: Window | None) -> Array:
     """Read frames as `read_as_recorded` does, through the window of their cine."""
-    with reading(path):
-        dataset, _ = _parsed(stat_dicom(path))
-        return _gather(path, frames, converter(dataset, _name_file(path), grey))
+    with guard_reading(path):
+        dataset, _ = _parse_header(stat_dicom(path))
+        return _decode_frames(path, frames, make_rgb_converter(dataset, _describe_file(path), grey_window))
 
 
 def read_raw(path: str, frames: Sequence[int]) -> Array:
     """Read the requested frames as the integers in the file, [T,H,W], or [T,H,W,3] if they are in colour."""
-    with reading(path):
-        dataset, _ = _parsed(stat_dicom(path))
+    with guard_reading(path):
+        dataset, _ = _parse_header(stat_dicom(path))
         if dataset.PhotometricInterpretation == "MONOCHROME1":
-            return _gather(path, frames, lambda pixels, _: 2 ** bits_of(dataset) - 1 - pixels)
-        return _gather(path, frames, lambda pixels, _: pixels)
+            return _decode_frames(path, frames, lambda pixels, _: 2 ** bits_stored(dataset) - 1 - pixels)
+        return _decode_frames(path, frames, lambda pixels, _: pixels)
 
 
-def _gather(path: str, frames: Sequence[int], convert: Callable[[Array, int], Array]) -> Array:
+def _decode_frames(path: str, frames: Sequence[int], convert: Callable[[Array, int], Array]) -> Array:
     """Decode and convert each requested frame once, and put it wherever it was requested."""
-    dataset, start = _parsed(stat_dicom(path))
-    places = places_of(frames)
-    wanted = sorted(places)
-    check_range("a DICOM file", wanted, _frames(dataset))
-    decoded = zip(wanted, decode(path, start, dataset, wanted, _name_file(path)), strict=True)
-    return stacked(((places[number], convert(pixels, number)) for number, pixels in decoded), len(frames))
+    dataset, start = _parse_header(stat_dicom(path))
+    output_positions = places_of(frames)
+    indices = sorted(output_positions)
+    check_range("a DICOM file", indices, _count_frames(dataset))
+    decoded = zip(indices, decode(path, start, dataset, indices, _describe_file(path)), strict=True)
+    return stacked(((output_positions[index], convert(pixels, index)) for index, pixels in decoded), len(frames))
 
 
 @contextmanager
@@ -376,42 +393,42 @@ def elements(path: str, keywords: Sequence[str]) -> Iterator[Dataset]:
 
 
 @contextmanager
-def open_header(path: str, more: Sequence[str] = ()) -> Iterator[tuple[Dataset, BinaryIO]]:
+def open_header(path: str, extra_keywords: Sequence[str] = ()) -> Iterator[tuple[Dataset, BinaryIO]]:
     """Read the header and stop where the pixels begin; any failure becomes a `DataError`."""
     from pydicom import dcmread
 
-    with reading(path), open(path, "rb") as file:
-        bare = _lacks_preamble(file.read(132))
+    with guard_reading(path), open(path, "rb") as file:
+        lacks_preamble = _lacks_preamble(file.read(132))
         _check_deflated(path, file)
         file.seek(0)
-        tags: list[Any] = [*_tags(), *more]
-        dataset = dcmread(file, stop_before_pixels=True, specific_tags=tags, force=bare)
-        if bare and "TransferSyntaxUID" not in dataset.file_meta:
-            dataset.file_meta.TransferSyntaxUID = _found_syntax(dataset)
+        tags: list[Any] = [*_tags_to_read(), *extra_keywords]
+        dataset = dcmread(file, stop_before_pixels=True, specific_tags=tags, force=lacks_preamble)
+        if lacks_preamble and "TransferSyntaxUID" not in dataset.file_meta:
+            dataset.file_meta.TransferSyntaxUID = _infer_transfer_syntax(dataset)
         rows = int(dataset.get("Rows") or 0)
         columns = int(dataset.get("Columns") or 0)
-        check_limits(f"The {_name_file(path)}", rows, columns, _frames(dataset))
-        if _frames(dataset) < 1:
-            raise DataError(f"The {_name_file(path)} declares a negative number of frames. {REMEDY}")
+        check_limits(f"The {_describe_file(path)}", rows, columns, _count_frames(dataset))
+        if _count_frames(dataset) < 1:
+            raise DataError(f"The {_describe_file(path)} declares a negative number of frames. {REMEDY}")
         yield dataset, file
 
 
 @functools.cache
-def _tags() -> tuple[BaseTag, ...]:
+def _tags_to_read() -> tuple[BaseTag, ...]:
     from pydicom.tag import Tag
 
     return tuple(Tag(keyword) for keyword in (*header.TAGS, *dicom_frames.TAGS, *DECODING_TAGS))
 
 
 @functools.lru_cache(maxsize=8)
-def _parsed(version: FileVersion) -> tuple[Dataset, int]:
-    """Return a header and where the pixels begin. It grows with the frames, so it is not parsed for each of them."""
+def _parse_header(version: FileVersion) -> tuple[Dataset, int]:
+    """Return a header and the offset of its pixel data. Cached, because a header's size grows with its frames."""
     with open_header(version.path) as (dataset, file):
         return dataset, file.tell()
 
 
 @contextmanager
-def reading(path: str) -> Iterator[None]:
+def guard_reading(path: str) -> Iterator[None]:
     """Keep pydicom silent, and turn any failure into a `DataError` that quotes nothing of the file."""
     from pydicom.errors import InvalidDicomError
 
@@ -422,13 +439,14 @@ def reading(path: str) -> Iterator[None]:
         raise
     except InvalidDicomError as error:
         raise DataError(
-            f"The {_name_file(path, 'file')} is not a DICOM file: it does not begin like one. {REMEDY}"
+            f"The {_describe_file(path, 'file')} is not a DICOM file: it does not begin like one. {REMEDY}"
         ) from error
     except Exception as error:  # pydicom and its decoders raise nearly anything on damaged data
-        _raise_if_out_of_reach(error)
+        _raise_if_unavailable_without_path(error)
         # only the type of the error: its text quotes values, which may be names
         raise DataError(
-            f"The {_name_file(path)} cannot be decoded ({type(error).__name__}): it is truncated or damaged. {REMEDY}"
+            f"The {_describe_file(path)} cannot be decoded ({type(error).__name__}): it is truncated or damaged. "
+            f"{REMEDY}"
         ) from None
 
 
@@ -437,11 +455,11 @@ def stat_dicom(path: str) -> FileVersion:
     try:
         return FileVersion.require(path, "DICOM file")
     except DataError as error:
-        _raise_if_out_of_reach(error.__cause__)
+        _raise_if_unavailable_without_path(error.__cause__)
         raise DataError(_MISSING) from None
 
 
-def _raise_if_out_of_reach(error: BaseException | None) -> None:
+def _raise_if_unavailable_without_path(error: BaseException | None) -> None:
     """Raise the error for a fault of the file system or the memory, without the path that its cause would show."""
     try:
         raise_if_unavailable(error or DataError(), "The DICOM file")
@@ -449,31 +467,31 @@ def _raise_if_out_of_reach(error: BaseException | None) -> None:
         raise unavailable from None
 
 
-_GIVES_SIZES = ContextVar("gives_sizes", default=True)
+_ERRORS_INCLUDE_SIZES = ContextVar("gives_sizes", default=True)
 
 
 @contextmanager
 def omit_sizes_from_errors() -> Iterator[None]:
-    """Let files with the same fault raise the same text within the block, for a caller that counts faults."""
-    with _GIVES_SIZES.set(False):
+    """Omit file sizes from errors within the block, so that a caller can group equal faults by their message."""
+    with _ERRORS_INCLUDE_SIZES.set(False):
         yield
 
 
-def _name_file(path: str, noun: str = "DICOM file") -> str:
-    """Tell a file from the others of its case by its size, since its path may name a patient."""
-    return f"{noun} of {stat_dicom(path).size:,} bytes" if _GIVES_SIZES.get() else noun
+def _describe_file(path: str, noun: str = "DICOM file") -> str:
+    """Describe a file for an error message by its size, since its path may name a patient."""
+    return f"{noun} of {stat_dicom(path).size:,} bytes" if _ERRORS_INCLUDE_SIZES.get() else noun
 
 
-def _found_syntax(dataset: Dataset) -> UID:
-    """The transfer syntax of a file that names none: pydicom has seen how it is written, and it is not compressed."""
+def _infer_transfer_syntax(dataset: Dataset) -> UID:
+    """Return the transfer syntax of a file that names none: it is uncompressed, and pydicom detected its encoding."""
     from pydicom import uid
 
-    implicit, little = dataset.original_encoding
-    if implicit:
+    is_implicit_vr, is_little_endian = dataset.original_encoding
+    if is_implicit_vr:
         return uid.ImplicitVRLittleEndian
-    return uid.ExplicitVRLittleEndian if little else uid.ExplicitVRBigEndian
+    return uid.ExplicitVRLittleEndian if is_little_endian else uid.ExplicitVRBigEndian
 
 
-def _frames(dataset: Dataset) -> int:
-    """Number of frames the header declares, one if it does not say."""
+def _count_frames(dataset: Dataset) -> int:
+    """Return NumberOfFrames; 1 if it is absent."""
     return int(dataset.get("NumberOfFrames") or 1)

@@ -1,4 +1,4 @@
-"""Where and when each frame of a DICOM file was taken, whether the file holds one frame or many."""
+"""Per-frame DICOM metadata: position, orientation and time of each frame, for single-frame and multi-frame files."""
 
 import re
 from dataclasses import dataclass
@@ -24,7 +24,9 @@ TAGS = (
 )
 """Keywords of the elements that are read for this, besides `medvid_standard.formats.dicom_header.TAGS`."""
 
-_CONTENT, _CARDIAC = "FrameContentSequence", "CardiacSynchronizationSequence"
+_CONTENT = "FrameContentSequence"
+_CARDIAC = "CardiacSynchronizationSequence"
+# Values of DimensionIndexPointer: the tags of elements that index time, and of those that index space.
 _TEMPORAL_POINTERS = (0x00209128, 0x00209153, 0x00209241, 0x0020930D, 0x00181060, 0x00200100)
 _SPATIAL_POINTERS = (0x00209057, 0x00200032, 0x00209301, 0x00201041)
 _SEGMENTATIONS = ("66.4", "66.7")  # SOP classes, PS3.4 B.5
@@ -33,18 +35,18 @@ _VOLUMES = ("6.2", "13.1.1", "13.1.2", "13.1.3")  # ultrasound volume; X-ray in 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Frame:
-    """One stored frame. What its header does not say is None or empty.
+    """The metadata of one stored frame. Values that the header lacks are None or empty.
 
     Attributes:
         path: its file.
-        stored: its number in that file, from 0.
+        stored: its index in that file, from 0.
         instance: `instance_name` of the file's SOPInstanceUID.
         series: pseudonym of its patient and series.
         scan: pseudonym of its patient, study and SeriesDescription, which the series of one scan share.
         series_number: SeriesNumber.
         number: InstanceNumber of a file of one frame; else its number in the file or the concatenation, from 1.
         size: rows and columns.
-        kind: what tells magnitude from phase, and one echo from another.
+        kind: image type, complex component and echo number, which separate magnitude from phase, and echoes.
         echo_ms: echo time.
         inversion_ms: inversion time.
         reference: pseudonym of the FrameOfReferenceUID, within which positions can be compared.
@@ -52,12 +54,12 @@ class Frame:
         orientation: direction of its rows (to the next column), then of its columns; three numbers each.
         spacing: PixelSpacing: mm between rows, and between columns.
         thickness: of the slice in mm.
-        level: what tells slices apart without a position: their location, or their number in the stack.
-        trigger_ms: time since the heart's last trigger.
-        phase: a number that rises with its temporal position and, within that, its percentage of the heart beat.
+        level: identifies the slice if there is no position: SliceLocation, or the position in the stack.
+        trigger_ms: time since the last ECG trigger.
+        phase: cardiac phase: a sort key by temporal position and, within that, percentage of the cardiac cycle.
         clock_s: time of day at which it was acquired.
-        phases: how many frames a heart beat has.
-        repeats: values that may tell two acquisitions of one slice apart.
+        phases: CardiacNumberOfImages, the number of frames per cardiac cycle.
+        repeats: values that may distinguish two acquisitions of one slice.
         rescale: slope and intercept.
         continued: whether other files hold further frames of the same object (a concatenation).
     """
@@ -94,14 +96,16 @@ def instance_name(uid: object) -> str:
 
 
 def is_laid_out(dataset: Dataset) -> bool:
-    """Whether a header says of its frames where or when each was taken; if not, they are a video as they are stored.
+    """Whether a header gives the position or time of each frame; if not, the frames are a video in stored order.
 
-    A segmentation is not laid out in this sense: its frames are masks of another object's frames.
+    False for a segmentation: its frames are masks of another object's frames.
     """
     if is_segmentation(dataset):
         return False
     vectors = ("SliceLocationVector", "GridFrameOffsetVector", "SliceVector")
-    return _is_volume(dataset) or any(dataset.get(each) for each in ("PerFrameFunctionalGroupsSequence", *vectors))
+    return _is_volume(dataset) or any(
+        dataset.get(keyword) for keyword in ("PerFrameFunctionalGroupsSequence", *vectors)
+    )
 
 
 def is_segmentation(dataset: Dataset) -> bool:
@@ -115,111 +119,123 @@ def _is_volume(dataset: Dataset) -> bool:
 
 def frames_of(dataset: Dataset, path: str, count: int) -> tuple[Frame, ...]:
     """Describe the ``count`` frames of a file, in the order in which they are stored."""
-    scan = (str(dataset.get(each) or "") for each in ("PatientID", "StudyInstanceUID", "SeriesDescription"))
+    scan = (str(dataset.get(keyword) or "") for keyword in ("PatientID", "StudyInstanceUID", "SeriesDescription"))
     common: dict[str, Any] = {
         "path": path,
         "instance": instance_name(dataset.get("SOPInstanceUID")),
         "series": pseudonym("series", f"{dataset.get('PatientID') or ''} {dataset.get('SeriesInstanceUID') or ''}"),
         "scan": pseudonym("series", " ".join(scan)),
-        "series_number": _first(dataset.get("SeriesNumber")),
+        "series_number": _first_number(dataset.get("SeriesNumber")),
         "size": tuple(numbers([dataset.get("Rows"), dataset.get("Columns")])),
         "reference": pseudonym("series", str(dataset.get("FrameOfReferenceUID") or "")),
-        "phases": _first(dataset.get("CardiacNumberOfImages")),
+        "phases": _first_number(dataset.get("CardiacNumberOfImages")),
         "continued": bool(dataset.get("ConcatenationUID")),
     }
     pointers = [item.get("DimensionIndexPointer") for item in dataset.get("DimensionIndexSequence") or ()]
-    levels = _vector(dataset, count, "SliceLocationVector", "GridFrameOffsetVector", "SliceVector")
-    slots = _vector(dataset, count, "TimeSlotVector")
-    offset, volume = _first(dataset.get("ConcatenationFrameOffsetNumber")) or 0, _is_volume(dataset)
-    found = []
-    for stored in range(count):
-        own = _describe(dataset, stored, pointers)
+    levels = _per_frame_vector(dataset, count, "SliceLocationVector", "GridFrameOffsetVector", "SliceVector")
+    slots = _per_frame_vector(dataset, count, "TimeSlotVector")
+    offset = _first_number(dataset.get("ConcatenationFrameOffsetNumber")) or 0
+    is_volume = _is_volume(dataset)
+    is_single_frame = count == 1 and not common["continued"]
+    frames = []
+    for index in range(count):
+        fields = _read_frame_fields(dataset, index, pointers)
         if levels:
-            own |= {"level": levels[stored], "position": ()}  # the file's position is that of its first frame
-        elif volume and own["level"] is None and not (own["position"] and len(_groups(dataset)) == count):
-            own |= {"level": stored, "position": ()}
+            fields |= {"level": levels[index], "position": ()}  # the file's position is that of its first frame
+        elif (
+            is_volume
+            and fields["level"] is None
+            and not (fields["position"] and len(_per_frame_groups(dataset)) == count)
+        ):
+            fields |= {"level": index, "position": ()}
         if slots:
-            own["phase"] = slots[stored]
-        alone = count == 1 and not common["continued"]
-        number = _first(dataset.get("InstanceNumber")) if alone else offset + stored + 1
-        found.append(Frame(stored=stored, number=number, **common, **own))
-    return tuple(found)
+            fields["phase"] = slots[index]
+        number = _first_number(dataset.get("InstanceNumber")) if is_single_frame else offset + index + 1
+        frames.append(Frame(stored=index, number=number, **common, **fields))
+    return tuple(frames)
 
 
-def _groups(dataset: Dataset) -> Any:
+def _per_frame_groups(dataset: Dataset) -> Any:
     return dataset.get("PerFrameFunctionalGroupsSequence") or ()
 
 
-def _describe(dataset: Dataset, stored: int, pointers: list[Any]) -> dict[str, Any]:
+def _read_frame_fields(dataset: Dataset, stored: int, pointers: list[Any]) -> dict[str, Any]:
     """Return the fields of a `Frame` that may differ within a file."""
-    value = header.of_frame(dataset, stored)
+    lookup = header.frame_lookup(dataset, stored)
 
-    def exactly(count: int, keyword: str, group: str) -> tuple[float, ...]:
-        found = numbers(value(keyword, group))
-        return tuple(found) if len(found) == count else ()
+    def read_vector(count: int, keyword: str, group: str) -> tuple[float, ...]:
+        components = numbers(lookup(keyword, group))
+        return tuple(components) if len(components) == count else ()
 
-    indices = list(zip(pointers, numbers(value("DimensionIndexValues", _CONTENT)), strict=False))
+    indices = list(zip(pointers, numbers(lookup("DimensionIndexValues", _CONTENT)), strict=False))
     kind = (
-        value("FrameType", "MRImageFrameTypeSequence") or dataset.get("ImageType"),
-        value("ComplexImageComponent", "MRImageFrameTypeSequence"),
+        lookup("FrameType", "MRImageFrameTypeSequence") or dataset.get("ImageType"),
+        lookup("ComplexImageComponent", "MRImageFrameTypeSequence"),
         dataset.get("EchoNumbers"),
     )
     repeats = (
-        value("StackID", _CONTENT),
-        value("InStackPositionNumber", _CONTENT),
-        value("VelocityEncodingDirection", "MRVelocityEncodingSequence"),
+        lookup("StackID", _CONTENT),
+        lookup("InStackPositionNumber", _CONTENT),
+        lookup("VelocityEncodingDirection", "MRVelocityEncodingSequence"),
         dataset.get("SequenceName"),
-        value("FrameAcquisitionNumber", _CONTENT) or dataset.get("AcquisitionNumber"),
+        lookup("FrameAcquisitionNumber", _CONTENT) or dataset.get("AcquisitionNumber"),
         [index for pointer, index in indices if pointer not in _TEMPORAL_POINTERS],
     )
-    percent = _first(value("NominalPercentageOfCardiacPhase", _CARDIAC))
-    index = _first(
-        value("TemporalPositionIndex", _CONTENT),
+    percent = _first_number(lookup("NominalPercentageOfCardiacPhase", _CARDIAC))
+    index = _first_number(
+        lookup("TemporalPositionIndex", _CONTENT),
         dataset.get("TemporalPositionIdentifier"),
-        value("TemporalPositionTimeOffset", "TemporalPositionSequence"),
+        lookup("TemporalPositionTimeOffset", "TemporalPositionSequence"),
         *(number for pointer, number in indices if pointer in _TEMPORAL_POINTERS),
     )
     return {
-        "kind": tuple(str(each or "") for each in kind),
-        "echo_ms": _first(value("EffectiveEchoTime", "MREchoSequence"), dataset.get("EchoTime")),
-        "inversion_ms": _first(value("InversionTimes", "MRModifierSequence"), dataset.get("InversionTime")),
-        "position": exactly(3, "ImagePositionPatient", "PlanePositionSequence")
-        or exactly(3, "ImagePositionVolume", "PlanePositionVolumeSequence"),
-        "orientation": exactly(6, "ImageOrientationPatient", "PlaneOrientationSequence"),
-        "spacing": exactly(2, "PixelSpacing", "PixelMeasuresSequence"),
-        "thickness": _first(value("SliceThickness", "PixelMeasuresSequence")),
-        "level": _first(
+        "kind": tuple(str(value or "") for value in kind),
+        "echo_ms": _first_number(lookup("EffectiveEchoTime", "MREchoSequence"), dataset.get("EchoTime")),
+        "inversion_ms": _first_number(lookup("InversionTimes", "MRModifierSequence"), dataset.get("InversionTime")),
+        "position": read_vector(3, "ImagePositionPatient", "PlanePositionSequence")
+        or read_vector(3, "ImagePositionVolume", "PlanePositionVolumeSequence"),
+        "orientation": read_vector(6, "ImageOrientationPatient", "PlaneOrientationSequence"),
+        "spacing": read_vector(2, "PixelSpacing", "PixelMeasuresSequence"),
+        "thickness": _first_number(lookup("SliceThickness", "PixelMeasuresSequence")),
+        "level": _first_number(
             dataset.get("SliceLocation"),
-            value("InStackPositionNumber", _CONTENT),
+            lookup("InStackPositionNumber", _CONTENT),
             *(index for pointer, index in indices if pointer in _SPATIAL_POINTERS),
         ),
-        "trigger_ms": _first(
-            value("NominalCardiacTriggerDelayTime", _CARDIAC),
-            value("ActualCardiacTriggerDelayTime", _CARDIAC),
-            value("TriggerTime", "UnassignedPerFrameConvertedAttributesSequence"),
+        "trigger_ms": _first_number(
+            lookup("NominalCardiacTriggerDelayTime", _CARDIAC),
+            lookup("ActualCardiacTriggerDelayTime", _CARDIAC),
+            lookup("TriggerTime", "UnassignedPerFrameConvertedAttributesSequence"),
         ),
         "phase": index if percent is None else 1000 * (index or 0) + percent,
-        "clock_s": _clock(
-            str(value("FrameReferenceDateTime", _CONTENT) or value("FrameAcquisitionDateTime", _CONTENT) or "")[8:]
+        "clock_s": _parse_time(
+            str(lookup("FrameReferenceDateTime", _CONTENT) or lookup("FrameAcquisitionDateTime", _CONTENT) or "")[8:]
             or str(dataset.get("AcquisitionTime") or "")
             or str(dataset.get("AcquisitionDateTime") or "")[8:]
         ),
-        "repeats": tuple(str(each or "") for each in repeats),
-        "rescale": header.rescale(value),
+        "repeats": tuple(str(value or "") for value in repeats),
+        "rescale": header.rescale(lookup),
     }
 
 
-def _first(*values: Any) -> float | None:
+def _first_number(*values: Any) -> float | None:
     """Return the first number that any of these elements holds."""
-    return next((found[0] for value in values if value is not None and (found := numbers(value))), None)
+    for value in values:
+        if value is not None and (parsed := numbers(value)):
+            return parsed[0]
+    return None
 
 
-def _vector(dataset: Dataset, count: int, *keywords: str) -> list[float]:
+def _per_frame_vector(dataset: Dataset, count: int, *keywords: str) -> list[float]:
     """Return the first of these elements that holds a number for each frame."""
-    return next((found for keyword in keywords if len(found := numbers(dataset.get(keyword))) == count > 1), [])
+    for keyword in keywords:
+        vector = numbers(dataset.get(keyword))
+        if count > 1 and len(vector) == count:
+            return vector
+    return []
 
 
-def _clock(text: str) -> float | None:
+def _parse_time(text: str) -> float | None:
     """Return the seconds since midnight of a DICOM time."""
-    found = re.match(r"(\d\d):?(\d\d):?(\d\d(\.\d+)?)", text.strip())
-    return 3600 * int(found[1]) + 60 * int(found[2]) + float(found[3]) if found else None
+    match = re.match(r"(\d\d):?(\d\d):?(\d\d(\.\d+)?)", text.strip())
+    return 3600 * int(match[1]) + 60 * int(match[2]) + float(match[3]) if match else None

@@ -1,4 +1,4 @@
-"""What a DICOM header says about a cine: patient, pixel spacing, frame times.
+"""Read the metadata of a cine from a DICOM header: patient, pixel spacing and frame times.
 
 Only listed elements are ever read. Of those that identify a patient, a study or a series, only pseudonyms leave this
 module.
@@ -38,7 +38,8 @@ TAGS = (
 """Keywords of the elements that are read."""
 
 _SECONDARY_CAPTURE = "7"
-_PLAYBACK, _FRAME_TIME = "RecommendedDisplayFrameRate", 0x00181063
+_PLAYBACK = "RecommendedDisplayFrameRate"
+_FRAME_TIME = 0x00181063  # the tag of FrameTime
 _PLACEHOLDER = re.compile(
     r"(anon(ym(ous|i[sz]ed)?)?|deidentified|unknown|removed|redacted|none|null|na|no|dummy|x{3,})?(patient)?(id)?",
     re.IGNORECASE,
@@ -49,7 +50,7 @@ IDENTIFIERS = (
     *("OtherPatientIDs", "OtherPatientNames", "PatientBirthName"),
     *("StudyInstanceUID", "SeriesInstanceUID", "SOPInstanceUID"),
 )
-"""Elements that exports like to name files after; they are read only to find such names."""
+"""Elements after which exported files are often named; they are read only to detect such file names."""
 
 
 def text(dataset: Dataset, keyword: str) -> str:
@@ -75,11 +76,11 @@ def element(dataset: Dataset, keyword: str, group: str) -> Any:
 def numbers(value: Any) -> list[float]:
     """Return one number or several as floats; none if the element is absent, empty or not a number."""
     try:
-        many = value if hasattr(value, "__iter__") and not isinstance(value, str) else [value]
-        found = [float(part) for part in many]
+        items = value if hasattr(value, "__iter__") and not isinstance(value, str) else [value]
+        floats = [float(item) for item in items]
     except TypeError, ValueError:
         return []
-    return found if all(map(math.isfinite, found)) else []
+    return floats if all(map(math.isfinite, floats)) else []
 
 
 def storage_class(dataset: Dataset) -> str:
@@ -89,8 +90,11 @@ def storage_class(dataset: Dataset) -> str:
 
 def patient(dataset: Dataset) -> str:
     """Return the pseudonym of the patient: of `PatientID`, after `IssuerOfPatientID` if given; empty without an id."""
-    issuer, name = text(dataset, "IssuerOfPatientID"), text(dataset, "PatientID")
-    return pseudonym("patient", f"{issuer}\\{name}" if issuer and name else name)  # no value may hold a backslash
+    issuer = text(dataset, "IssuerOfPatientID")
+    patient_id = text(dataset, "PatientID")
+    if issuer and patient_id:
+        return pseudonym("patient", f"{issuer}\\{patient_id}")  # DICOM allows no backslash within a value
+    return pseudonym("patient", patient_id)
 
 
 def unissued_patient(dataset: Dataset) -> str:
@@ -99,7 +103,7 @@ def unissued_patient(dataset: Dataset) -> str:
 
 
 def list_aliases(dataset: Dataset) -> tuple[str, ...]:
-    """Return the pseudonyms by which the patient is told from namesakes: see `medvid.cohort.header_aliases`."""
+    """Return further pseudonyms, which separate patients with equal ids: see `medvid.cohort.header_aliases`."""
     patient_id = re.sub(r"[\W_]", "", text(dataset, "PatientID").casefold())
     if not patient_id:
         return ()
@@ -134,29 +138,34 @@ Lookup = Callable[[str, str], Any]
 """Given the keywords of an element and of its functional group, returns its value for one frame; None if absent."""
 
 
-def of_frame(dataset: Dataset, frame: int) -> Lookup:
-    """Return what finds elements for a stored frame: in its own functional groups, the image, or the shared groups."""
-    every, shared = (dataset.get(f"{kind}FunctionalGroupsSequence") or () for kind in ("PerFrame", "Shared"))
-    own = every[frame] if frame < len(every) else None
+def frame_lookup(dataset: Dataset, frame: int) -> Lookup:
+    """Return an element lookup for one frame: in its per-frame functional groups, the data set, or the shared ones."""
+    per_frame_groups = dataset.get("PerFrameFunctionalGroupsSequence") or ()
+    shared_groups = dataset.get("SharedFunctionalGroupsSequence") or ()
+    frame_groups = per_frame_groups[frame] if frame < len(per_frame_groups) else None
 
-    def within(groups: Dataset | None, keyword: str, group: str) -> Any:
+    def find_in_groups(groups: Dataset | None, keyword: str, group: str) -> Any:
         items = None if groups is None else groups.get(group)
         return items[0].get(keyword) if items else None
 
-    def value(keyword: str, group: str) -> Any:
-        if (found := within(own, keyword, group)) is None and (found := dataset.get(keyword)) is None:
-            return within(shared[0] if shared else None, keyword, group)
-        return found
+    def lookup(keyword: str, group: str) -> Any:
+        value = find_in_groups(frame_groups, keyword, group)
+        if value is None:
+            value = dataset.get(keyword)
+        if value is None and shared_groups:
+            value = find_in_groups(shared_groups[0], keyword, group)
+        return value
 
-    return value
+    return lookup
 
 
-def rescale(value: Lookup) -> tuple[float, float]:
+def rescale(lookup: Lookup) -> tuple[float, float]:
     """Return the slope and intercept that turn the stored values of a frame into those that a window refers to."""
-    slope, intercept = (
-        numbers(value(f"Rescale{part}", "PixelValueTransformationSequence")) for part in ("Slope", "Intercept")
-    )
-    return slope[0] if slope and slope[0] else 1.0, intercept[0] if intercept else 0.0
+    slopes = numbers(lookup("RescaleSlope", "PixelValueTransformationSequence"))
+    intercepts = numbers(lookup("RescaleIntercept", "PixelValueTransformationSequence"))
+    slope = slopes[0] if slopes and slopes[0] else 1.0
+    intercept = intercepts[0] if intercepts else 0.0
+    return slope, intercept
 
 
 def pixel_aspect(dataset: Dataset, mm: tuple[float, float] | None) -> float:
@@ -166,49 +175,53 @@ def pixel_aspect(dataset: Dataset, mm: tuple[float, float] | None) -> float:
 
 
 def read_timing(dataset: Dataset, frames: int) -> CineInfo:
-    """Return the frame rate, the time of each frame if they are uneven, and notes on what is doubtful about them."""
-    found = _timings(dataset, frames)
+    """Return the frame rate, the time of each frame if they are uneven, and warnings about unreliable timing."""
+    timings = _list_timings(dataset, frames)
     notes = []
-    if frames > 1 and any(numbers(dataset.get("FrameTimeVector"))) and "FrameTimeVector" not in found:
+    if frames > 1 and any(numbers(dataset.get("FrameTimeVector"))) and "FrameTimeVector" not in timings:
         notes.append("FrameTimeVector does not give a time for every frame and is ignored")
-    if not found:
+    if not timings:
         return CineInfo(frames, notes=tuple(notes))
-    used, (fps, times_s) = next(iter(found.items()))
-    if used == _PLAYBACK:
+    used_keyword, (fps, times_s) = next(iter(timings.items()))
+    if used_keyword == _PLAYBACK:
         notes.append(f"the only frame rate is {_PLAYBACK}, which may not be that of the recording")
     notes += [
-        f"{used} and {keyword} give different frame rates: {used} is used"
-        for keyword, (other, _) in found.items()
+        f"{used_keyword} and {keyword} give different frame rates: {used_keyword} is used"
+        for keyword, (other, _) in timings.items()
         if keyword != _PLAYBACK and abs(other - fps) > max(0.1 * fps, 1.0)  # CineRate is a whole number
     ]
-    doubts = tuple(notes) if frames > 1 else ()
-    return CineInfo(frames, fps, times_s=times_s, notes=doubts, has_playback_rate=used == _PLAYBACK)
+    warnings = tuple(notes) if frames > 1 else ()
+    return CineInfo(frames, fps, times_s=times_s, notes=warnings, has_playback_rate=used_keyword == _PLAYBACK)
 
 
-def _timings(dataset: Dataset, frames: int) -> dict[str, tuple[float, tuple[float, ...]]]:
+def _list_timings(dataset: Dataset, frames: int) -> dict[str, tuple[float, tuple[float, ...]]]:
     """Return the timing by each element that states one, the most reliable first (PS3.3 C.7.6.5).
 
     `FrameTimeVector` contains the ms between a frame and the one before (its first value is meaningless), `FrameTime`
     the ms between any two. If they disagree, `FrameIncrementPointer` decides. Zeros count as unknown.
     """
-    found: dict[str, tuple[float, tuple[float, ...]]] = {}
-    steps = numbers(dataset.get("FrameTimeVector"))
-    if len(steps) == frames > 1 and min(steps[1:]) > 0:
-        found["FrameTimeVector"] = steps_timing(steps[1:])
+    timings: dict[str, tuple[float, tuple[float, ...]]] = {}
+    intervals_ms = numbers(dataset.get("FrameTimeVector"))
+    if len(intervals_ms) == frames > 1 and min(intervals_ms[1:]) > 0:
+        timings["FrameTimeVector"] = timing_from_intervals(intervals_ms[1:])
     if (interval := numbers(dataset.get("FrameTime"))) and interval[0] > 0:
-        even: tuple[float, tuple[float, ...]] = 1000 / interval[0], ()
-        differs = any(abs(fps / even[0] - 1) > 0.1 for fps, _ in found.values())
-        named = dataset.get("FrameIncrementPointer") == _FRAME_TIME
-        found = {"FrameTime": even, **found} if differs and named else {**found, "FrameTime": even}
+        constant_rate: tuple[float, tuple[float, ...]] = 1000 / interval[0], ()
+        differs = any(abs(fps / constant_rate[0] - 1) > 0.1 for fps, _ in timings.values())
+        points_to_frame_time = dataset.get("FrameIncrementPointer") == _FRAME_TIME
+        timings = (
+            {"FrameTime": constant_rate, **timings}
+            if differs and points_to_frame_time
+            else {**timings, "FrameTime": constant_rate}
+        )
     for keyword in ("CineRate", _PLAYBACK):
         if (rate := numbers(dataset.get(keyword))) and rate[0] > 0:
-            found[keyword] = rate[0], ()
-    return found
+            timings[keyword] = rate[0], ()
+    return timings
 
 
-def steps_timing(steps: list[float]) -> tuple[float, tuple[float, ...]]:
+def timing_from_intervals(intervals_ms: list[float]) -> tuple[float, tuple[float, ...]]:
     """Return frames per second, and the time of each frame in s if they are uneven, from the ms between frames."""
-    total = sum(steps)
-    even = max(steps) - min(steps) <= 1e-3 * total / len(steps)
-    times = (elapsed / 1000 for elapsed in itertools.accumulate(steps, initial=0.0))
-    return 1000 * len(steps) / total, () if even else tuple(times)
+    total_ms = sum(intervals_ms)
+    is_even = max(intervals_ms) - min(intervals_ms) <= 1e-3 * total_ms / len(intervals_ms)
+    times = (elapsed / 1000 for elapsed in itertools.accumulate(intervals_ms, initial=0.0))
+    return 1000 * len(intervals_ms) / total_ms, () if is_even else tuple(times)

@@ -1,4 +1,4 @@
-"""Tell the user what is blacked out in DICOM files, and what may still identify a patient."""
+"""Notes for the user on what is blacked out in DICOM files, and on what may still identify a patient."""
 
 import statistics
 from collections.abc import Mapping, Sequence
@@ -13,12 +13,12 @@ from medvid_standard.formats import dicom_header as header
 from medvid_standard.formats.detect import clip_reader
 from medvid_standard.formats.marks import Marks
 
-SAMPLE = 24
-"""Most cases that are looked at as a command starts. ``data check`` looks at all."""
+MAX_SAMPLED_CASES = 24
+"""How many cases are inspected when a command starts. ``data check`` inspects all."""
 
 
 def marks_of(case: Case) -> Marks | None:
-    """Return what is burned into the first cine of a case; None if that is not ultrasound DICOM or cannot be read."""
+    """Return the burned-in annotations of a case's first cine; None if it is not ultrasound DICOM, or unreadable."""
     source = case.streams["video"]
     with suppress(DataError):  # reported when the case is read
         if _is_dicom(case):
@@ -35,10 +35,11 @@ def _is_dicom(case: Case) -> bool:
 def notes(cases: Sequence[Case], black_out: bool) -> list[str]:
     """Return notes on a sample of the cases: see `medvid_core.specs.ReaderSpec`."""
     candidates = [case for case in cases if case.study_uid or case.streams["video"].reader in series.DICOM_READERS]
-    sample = candidates[:: max(1, -(-len(candidates) // SAMPLE))]
-    found = {case.case_id: marks for case in sample if (marks := marks_of(case))}
-    lines = text_notes(found)
-    if not black_out and any(marks.share for marks in found.values()):
+    stride = max(1, -(-len(candidates) // MAX_SAMPLED_CASES))
+    sample = candidates[::stride]
+    marks_by_case = {case.case_id: marks for case in sample if (marks := marks_of(case))}
+    lines = text_notes(marks_by_case)
+    if not black_out and any(marks.share for marks in marks_by_case.values()):
         lines.append(
             "clip.black_out=false: the model's own preprocessing starts from the frames as recorded, unless it reads "
             "prepared videos, which are always blacked out"
@@ -55,27 +56,28 @@ def patient_id_notes(cases: Sequence[Case]) -> list[str]:
             if is_issued and case.group_id == header.patient(dataset):
                 groups.setdefault(str(dataset.PatientID).strip(), {}).setdefault(case.group_id, case.case_id)
     return [
-        f"{few(list(each.values()))} have the same PatientID but differ in IssuerOfPatientID, and count as different "
-        "patients. If they are one, name the patients in the column group_id of a manifest"
-        for each in groups.values()
-        if len(each) > 1
+        f"{few(list(case_by_patient.values()))} have the same PatientID but differ in IssuerOfPatientID, and count as "
+        "different patients. If they are one, name the patients in the column group_id of a manifest"
+        for case_by_patient in groups.values()
+        if len(case_by_patient) > 1
     ][:1]
 
 
-def text_notes(found: Mapping[str, Marks]) -> list[str]:
+def text_notes(marks_by_case: Mapping[str, Marks]) -> list[str]:
     """Return how much is blacked out, given the marks of ultrasound cases by id."""
     lines = []
-    shares = [100 * marks.share for marks in found.values() if marks.share]
-    with_text = sum(marks.text_outside for marks in found.values())
-    if shares and len(found) == 1:
+    percentages = [100 * marks.share for marks in marks_by_case.values() if marks.share]
+    num_with_text = sum(marks.text_outside for marks in marks_by_case.values())
+    if percentages and len(marks_by_case) == 1:
         lines.append(
-            f"marks outside the sector are blacked out. They cover {shares[0]:.1f} % of the image"
-            + (", and include text" if with_text else "")
+            f"marks outside the sector are blacked out. They cover {percentages[0]:.1f} % of the image"
+            + (", and include text" if num_with_text else "")
         )
-    elif shares:
+    elif percentages:
         lines.append(
-            f"marks outside the sector are blacked out in {len(shares)} of {counted(len(found), 'ultrasound clip')} "
-            f"looked at. They cover {statistics.mean(shares):.1f} % of a picture on average, and at most "
-            f"{max(shares):.1f} %" + (f". They include text in {counted(with_text, 'clip')}" if with_text else "")
+            f"marks outside the sector are blacked out in {len(percentages)} of "
+            f"{counted(len(marks_by_case), 'ultrasound clip')} looked at. They cover "
+            f"{statistics.mean(percentages):.1f} % of a picture on average, and at most {max(percentages):.1f} %"
+            + (f". They include text in {counted(num_with_text, 'clip')}" if num_with_text else "")
         )
     return lines

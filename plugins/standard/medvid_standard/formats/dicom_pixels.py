@@ -1,4 +1,4 @@
-"""Decoders of DICOM pixels, and their conversion to RGB. In errors, ``which`` describes the file without naming it.
+"""Choose a decoder for DICOM pixel data, and convert frames to RGB. ``file_description`` is used in error messages.
 
 8-bit grey is used as it is, and fewer bits are stretched to 8. More bits, or signed values, are rescaled frame by frame
 and pass through the grey window or look-up table of the cine's first frame (PS3.3 C.11.2; one for all, so that they
@@ -32,7 +32,7 @@ _JPEG_12_BIT = "1.2.840.10008.1.2.4.51"
 _DECODERS = ("pydicom", "pillow", "pylibjpeg", "pyjpegls", "gdcm")  # in the same order everywhere: same pixels
 
 
-def decoders_for(dataset: Dataset, which: str) -> list[str]:
+def decoders_for(dataset: Dataset, file_description: str) -> list[str]:
     """Name the decoders that may read a file, the preferred one first; one empty name if pixels are not compressed.
 
     Raises:
@@ -45,25 +45,25 @@ def decoders_for(dataset: Dataset, which: str) -> list[str]:
         decoder = get_decoder(syntax)
     except NotImplementedError:
         raise DataError(
-            f"The {which} is compressed as {_name(syntax)}, which is not supported. Convert it to "
+            f"The {file_description} is compressed as {_syntax_name(syntax)}, which is not supported. Convert it to "
             ".mp4, or to DICOM without compression."
         ) from None
     if not decoder.is_available:
         raise DataError(
-            f"The {which} is compressed as {_name(syntax)}, for which no decoder is installed. "
+            f"The {file_description} is compressed as {_syntax_name(syntax)}, for which no decoder is installed. "
             f"Install them with: {install_command('medvid-standard[dicom]')}"
         )
-    if syntax == _JPEG_12_BIT and bits_of(dataset) > 8:  # Pillow and GDCM offer this syntax, but read only 8 bits
+    if syntax == _JPEG_12_BIT and bits_stored(dataset) > 8:  # Pillow and GDCM offer this syntax, but read only 8 bits
         if "pylibjpeg" not in decoder.available_plugins:
             raise DataError(
-                f"The {which} is a JPEG of {bits_of(dataset)} bits, for which no decoder is installed. "
+                f"The {file_description} is a JPEG of {bits_stored(dataset)} bits, for which no decoder is installed. "
                 "Install the packages pylibjpeg and pylibjpeg-libjpeg. The second is under the GPL."
             )
         return ["pylibjpeg"]
     return [name for name in _DECODERS if name in decoder.available_plugins] or [""]
 
 
-def _name(syntax: UID) -> str:
+def _syntax_name(syntax: UID) -> str:
     """The name of a transfer syntax; empty for text that is not one: in a damaged file it may be a person's name."""
     return str(syntax.name) if syntax.is_transfer_syntax else "something unknown"
 
@@ -72,24 +72,24 @@ def decode_with_any(
     decoders: Sequence[str], read: Callable[..., Iterator[Array]], indices: Sequence[int]
 ) -> Iterator[Array]:
     """Yield frames from the first decoder; only those that it cannot read come from the next one."""
-    first, *others = decoders
-    done = 0
-    while done < len(indices):
+    decoder, *fallbacks = decoders
+    num_decoded = 0
+    while num_decoded < len(indices):
         try:
-            for pixels in read(indices=indices[done:], decoding_plugin=first):
+            for pixels in read(indices=indices[num_decoded:], decoding_plugin=decoder):
                 yield pixels
-                done += 1
+                num_decoded += 1
             return
         except Exception as error:  # decoders raise nearly anything
             if isinstance(error, MemoryError) or "Unable to allocate" in str(error):  # pydicom keeps only NumPy's text
                 raise MemoryError from error
-            if not others:
+            if not fallbacks:
                 raise
-            yield from decode_with_any(others, read, indices[done : done + 1])
-            done += 1
+            yield from decode_with_any(fallbacks, read, indices[num_decoded : num_decoded + 1])
+            num_decoded += 1
 
 
-def bits_of(dataset: Dataset) -> int:
+def bits_stored(dataset: Dataset) -> int:
     """Return the bits per pixel.
 
     Raises:
@@ -103,7 +103,7 @@ def bits_of(dataset: Dataset) -> int:
 
 @dataclass(frozen=True)
 class Window:
-    """Which values are black and which white: a centre and a width, or a look-up table from the value ``first`` on."""
+    """A VOI transform to display values: a centre and a width, or a look-up table that starts at value ``first``."""
 
     center: float = 0.0
     width: float = 0.0
@@ -115,24 +115,25 @@ class Window:
         """Return rescaled values as uint8."""
         if self.table is not None:
             return _look_up(self.table, self.first, values)
-        shares = _window(values.astype(np.float64), self.center, self.width, self.function)
-        return np.round(255 * shares).astype(np.uint8)
+        fractions = _apply_window(values.astype(np.float64), self.center, self.width, self.function)
+        return np.round(255 * fractions).astype(np.uint8)
 
 
 def window_of(dataset: Dataset, frame: int = 0) -> Window | None:
-    """Return the grey window of a file, else that of one of its stored frames; None if it names none."""
-    of_frame = header.of_frame(dataset, frame)
+    """Return the grey window of a file, else that of one of its stored frames; None if it has none."""
+    lookup = header.frame_lookup(dataset, frame)
 
-    def value(keyword: str) -> Any:
-        return found if (found := dataset.get(keyword)) is not None else of_frame(keyword, "FrameVOILUTSequence")
+    def read_element(keyword: str) -> Any:
+        value = dataset.get(keyword)
+        return lookup(keyword, "FrameVOILUTSequence") if value is None else value
 
-    if tables := value("VOILUTSequence"):
+    if tables := read_element("VOILUTSequence"):
         count, first, bits = tables[0].LUTDescriptor
-        levels = _entries(tables[0].LUTData, count, dataset) * (255 / (2**bits - 1))
+        levels = _read_lut_entries(tables[0].LUTData, count, dataset) * (255 / (2**bits - 1))
         return Window(table=np.round(levels).clip(0, 255).astype(np.uint8), first=first)
-    center = numbers(value("WindowCenter"))
-    width = numbers(value("WindowWidth"))
-    function = str(value("VOILUTFunction") or "LINEAR")
+    center = numbers(read_element("WindowCenter"))
+    width = numbers(read_element("WindowWidth"))
+    function = str(read_element("VOILUTFunction") or "LINEAR")
     if not center or not width or width[0] <= 0 or (width[0] < 1 and function == "LINEAR"):
         return None
     return Window(center[0], width[0], function)
@@ -140,11 +141,11 @@ def window_of(dataset: Dataset, frame: int = 0) -> Window | None:
 
 def is_shown_as_stored(dataset: Dataset) -> bool:
     """Whether grey values need no window, provided that all frames of the cine are rescaled alike."""
-    return bits_of(dataset) <= 8 and not dataset.get("PixelRepresentation")
+    return bits_stored(dataset) <= 8 and not dataset.get("PixelRepresentation")
 
 
 def needs_window(dataset: Dataset) -> bool:
-    """Whether this is deep grey MR. Its values have no absolute scale, so a window may be taken from them."""
+    """Whether this is grey MR of high bit depth. It has no absolute scale, so a window may come from its values."""
     is_grey = dataset.PhotometricInterpretation in _GREY
     return dataset.get("Modality") == "MR" and is_grey and not is_shown_as_stored(dataset)
 
@@ -161,60 +162,67 @@ def cine_window(dataset: Dataset, frame: int, rescales: Iterable[tuple[float, fl
         return None
     if not is_shown_as_stored(dataset):
         return window_of(dataset, frame)
-    if len(found := set(rescales)) < 2:
+    distinct_rescales = set(rescales)
+    if len(distinct_rescales) < 2:
         return None
-    ends = [slope * end + intercept for slope, intercept in found for end in (0, 2 ** bits_of(dataset) - 1)]
-    return window_of(dataset, frame) or Window((min(ends) + max(ends)) / 2, max(ends) - min(ends), "LINEAR_EXACT")
+    stored_range = (0, 2 ** bits_stored(dataset) - 1)
+    ends = [slope * end + intercept for slope, intercept in distinct_rescales for end in stored_range]
+    full_range = Window((min(ends) + max(ends)) / 2, max(ends) - min(ends), "LINEAR_EXACT")
+    return window_of(dataset, frame) or full_range
 
 
-def converter(dataset: Dataset, which: str, window: Window | None) -> Callable[[Array, int], Array]:
+def make_rgb_converter(dataset: Dataset, file_description: str, window: Window | None) -> Callable[[Array, int], Array]:
     """Return a function that turns a decoded frame, given with its stored number, into uint8 [H,W,3]."""
-    kind = str(dataset.PhotometricInterpretation)
-    palette = _palette(dataset) if kind == _PALETTE else None
+    photometric = str(dataset.PhotometricInterpretation)
+    palette = _read_palette(dataset) if photometric == _PALETTE else None
 
     def convert(pixels: Array, frame: int) -> Array:
-        if kind in _GREY:
-            grey = _grey(pixels, dataset, frame, window, which)
-            return np.stack([255 - grey if kind == "MONOCHROME1" else grey] * 3, axis=-1)
+        if photometric in _GREY:
+            grey = _to_grey_bytes(pixels, dataset, frame, window, file_description)
+            return np.stack([255 - grey if photometric == "MONOCHROME1" else grey] * 3, axis=-1)
         if palette is not None:
             return _look_up(palette, dataset.RedPaletteColorLookupTableDescriptor[1], pixels)
-        if kind not in _COLOUR or pixels.dtype != np.uint8:
+        if photometric not in _COLOUR or pixels.dtype != np.uint8:
             raise DataError(  # the kind is a term of the standard: pydicom has already refused all others
-                f"The {which} holds {kind} pixels of {bits_of(dataset)} bits, which are not supported; "
-                f"grey, and {', '.join((_PALETTE, *_COLOUR))} of 8 bits are. Convert it to RGB."
+                f"The {file_description} holds {photometric} pixels of {bits_stored(dataset)} bits, which are not "
+                f"supported; grey, and {', '.join((_PALETTE, *_COLOUR))} of 8 bits are. Convert it to RGB."
             )
         return pixels
 
     return convert
 
 
-def _palette(dataset: Dataset) -> Array:
+def _read_palette(dataset: Dataset) -> Array:
     """Return the colours of a palette, uint8 [N,3].
 
-    Files state 8 bits for entries in words of 16 (PS3.3 C.7.6.3.1.5), and 16 for entries of 8, so the values decide.
+    Files declare 8 bits for 16-bit entries (PS3.3 C.7.6.3.1.5), and the reverse, so the values decide the bit depth.
     """
     count = dataset.RedPaletteColorLookupTableDescriptor[0]
     if "RedPaletteColorLookupTableData" in dataset:
         tables = (dataset[f"{colour}PaletteColorLookupTableData"].value for colour in ("Red", "Green", "Blue"))
-        colours = np.stack([_entries(table, count, dataset) for table in tables], -1)
+        colours = np.stack([_read_lut_entries(table, count, dataset) for table in tables], -1)
     else:
-        colours = _segmented(dataset, count % 2**16 or 2**16)
+        colours = _expand_segmented_palette(dataset, count % 2**16 or 2**16)
     return (colours >> 8 if colours.max() > 255 else colours).astype(np.uint8)
 
 
-def _segmented(dataset: Dataset, count: int) -> Array:
+def _expand_segmented_palette(dataset: Dataset, count: int) -> Array:
     """Expand a segmented palette (PS3.3 C.7.9.2) to [N,3]."""
     from pydicom.dataset import Dataset
     from pydicom.pixels.processing import apply_color_lut
 
-    plain = Dataset({each.tag: each for each in dataset.group_dataset(0x0028) if each.keyword.startswith("Segmented")})
-    plain.file_meta = dataset.file_meta
-    words = dataset.SegmentedRedPaletteColorLookupTableData[:2] == b"\0\0"  # the first opcode is 0, the length is not
-    plain.add_new("RedPaletteColorLookupTableDescriptor", "US", [count % 2**16, 0, 16 if words else 8])
-    return apply_color_lut(np.arange(count), plain)
+    palette_only = Dataset(
+        {element.tag: element for element in dataset.group_dataset(0x0028) if element.keyword.startswith("Segmented")}
+    )
+    palette_only.file_meta = dataset.file_meta
+    is_16_bit = (
+        dataset.SegmentedRedPaletteColorLookupTableData[:2] == b"\0\0"
+    )  # the first opcode is 0, the length is not
+    palette_only.add_new("RedPaletteColorLookupTableDescriptor", "US", [count % 2**16, 0, 16 if is_16_bit else 8])
+    return apply_color_lut(np.arange(count), palette_only)
 
 
-def _entries(data: Any, count: int, dataset: Dataset) -> Array:
+def _read_lut_entries(data: Any, count: int, dataset: Dataset) -> Array:
     """Return the entries of a look-up table, which holds numbers, or bytes with one or two for each entry."""
     count = count % 2**16 or 2**16  # unsigned even among signed pixels; 0 stands for 65,536
     if not isinstance(data, bytes):
@@ -229,36 +237,37 @@ def _look_up(table: Array, first: int, values: Array) -> Array:
     return np.asarray(table.take(values.astype(np.int64) - first, axis=0, mode="clip"))
 
 
-def _grey(pixels: Array, dataset: Dataset, frame: int, window: Window | None, which: str) -> Array:
-    """Return grey values as uint8 [H,W]: rescaled as their own frame says, then through the window."""
+def _to_grey_bytes(pixels: Array, dataset: Dataset, frame: int, window: Window | None, file_description: str) -> Array:
+    """Return grey values as uint8 [H,W], by applying the frame's rescale and then the window."""
     if window is None and is_shown_as_stored(dataset):
-        white = 2 ** bits_of(dataset) - 1
+        white = 2 ** bits_stored(dataset) - 1
         return np.asarray(pixels if white == 255 else (pixels & white) * np.uint16(255) // white, np.uint8)
     if window is None:
         raise DataError(
-            f"The {which} has {bits_of(dataset)} bits per pixel and names no grey window, so it does not "
-            "say which value is black and which is white. Give it a WindowCenter and WindowWidth, or convert "
+            f"The {file_description} has {bits_stored(dataset)} bits per pixel and names no grey window, so it does "
+            "not say which value is black and which is white. Give it a WindowCenter and WindowWidth, or convert "
             "it to 8 bits with the window you want."
         )
     return window.grey(rescale_frame(pixels, dataset, frame))
 
 
 def rescale_frame(pixels: Array, dataset: Dataset, frame: int) -> Array:
-    """Return the values of a stored frame that a window refers to."""
-    value = header.of_frame(dataset, frame)
-    if tables := value("ModalityLUTSequence", "PixelValueTransformationSequence"):
+    """Apply the Modality LUT, or rescale slope and intercept, to a stored frame."""
+    lookup = header.frame_lookup(dataset, frame)
+    if tables := lookup("ModalityLUTSequence", "PixelValueTransformationSequence"):
         count, first, _ = tables[0].LUTDescriptor
-        return _look_up(_entries(tables[0].LUTData, count, dataset), first, pixels)
-    slope, intercept = header.rescale(value)
+        return _look_up(_read_lut_entries(tables[0].LUTData, count, dataset), first, pixels)
+    slope, intercept = header.rescale(lookup)
     return pixels * slope + intercept
 
 
-def _window(values: Array, center: float, width: float, function: str) -> Array:
+def _apply_window(values: Array, center: float, width: float, function: str) -> Array:
     """Map values to 0 (black) to 1 (white) according to PS3.3 C.11.2.1.2 and C.11.2.1.3."""
     if function == "SIGMOID":
         return np.asarray(1 / (1 + np.exp(-4 * (values - center) / width)))
     if function == "LINEAR":
-        center, width = center - 0.5, width - 1
+        center -= 0.5
+        width -= 1
     if width == 0:
         return (values > center).astype(np.float64)
     return np.clip((values - center) / width + 0.5, 0, 1)

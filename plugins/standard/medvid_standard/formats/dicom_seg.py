@@ -1,4 +1,4 @@
-"""DICOM Segmentations (PS3.3 A.51): what each frame refers to, and its pixels.
+"""Reader of DICOM Segmentations (PS3.3 A.51): the source images that each frame references, and its pixels.
 
 As in `medvid_standard.formats.dicom`, errors name neither the file nor a value in it. UIDs become pseudonyms.
 """
@@ -6,7 +6,7 @@ As in `medvid_standard.formats.dicom`, errors name neither the file nor a value 
 import functools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import numpy as np
 
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
 _GROUPS = ("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence")
-_PLACE = ("ImagePositionPatient", "ImageOrientationPatient", "PixelSpacing")
+_PLANE_KEYWORDS = ("ImagePositionPatient", "ImageOrientationPatient", "PixelSpacing")
 _MACROS = ("PlanePositionSequence", "PlaneOrientationSequence", "PixelMeasuresSequence")
-_READ = (
+_KEYWORDS = (
     *("SegmentationType", "SegmentSequence", "SegmentsOverlap", "MaximumFractionalValue", "PixelPaddingValue"),
     *("SourceImageSequence", "ReferencedSeriesSequence", "FrameOfReferenceUID", "Manufacturer", *_GROUPS),
 )
@@ -38,7 +38,7 @@ class Layer:
 
     Attributes:
         segment: the number of its segment; 0 in a label map, whose pixels are such numbers.
-        sources: SOP instance and frame number (from 1; None if not given) of the images that it was drawn on.
+        sources: SOP instance and frame number (from 1; None if not given) of its source images.
         plane: where it lies; None if unknown.
         phase: its temporal position, from 1; None if unknown.
     """
@@ -59,12 +59,12 @@ class Segmentation:
         layers: its frames.
         instances: all images that it refers to.
         space: its frame of reference; empty if unknown.
-        may_overlap: whether it leaves open that segments overlap.
-        threshold: pixels above this belong to the segment: half of the maximum if they are fractions.
+        may_overlap: whether the header allows segments to overlap.
+        threshold: pixels above this belong to the segment: half of the maximum in a FRACTIONAL segmentation.
         grounds: the values of a label map that are background.
-        start: where uncompressed bits begin in the file; None for all other pixels.
+        start: byte offset of uncompressed 1-bit pixel data; None for any other pixel data.
         predicted: whether ``predict`` wrote it, and no other program has written it since.
-        automatic: the segments that an algorithm made without a person's help.
+        automatic: the segments whose SegmentAlgorithmType is AUTOMATIC.
     """
 
     size: tuple[int, int]
@@ -80,22 +80,25 @@ class Segmentation:
     automatic: frozenset[int] = frozenset()
 
 
-def _macro(dataset: Dataset, frame: int, keyword: str) -> Sequence[Dataset]:
-    """The items of a functional group of a frame: its own, or else the shared ones."""
-    shared, own = (dataset.get(name) or () for name in _GROUPS)
-    found = own[frame].get(keyword) if frame < len(own) else None
-    return found or (shared[0].get(keyword) if shared else None) or ()
+def _functional_group(dataset: Dataset, frame: int, keyword: str) -> Sequence[Dataset]:
+    """Return the items of a frame's functional group: the per-frame ones, or else the shared ones."""
+    shared_groups, per_frame_groups = (dataset.get(name) or () for name in _GROUPS)
+    if frame < len(per_frame_groups) and (items := per_frame_groups[frame].get(keyword)):
+        return cast("Sequence[Dataset]", items)
+    if not shared_groups:
+        return ()
+    return shared_groups[0].get(keyword) or ()
 
 
-def _value(dataset: Dataset, frame: int, macro: str, keyword: str) -> list[float]:
+def _read_numbers(dataset: Dataset, frame: int, macro: str, keyword: str) -> list[float]:
     """The numbers in an element of a frame's functional group, or else of the image."""
-    items = _macro(dataset, frame, macro)
+    items = _functional_group(dataset, frame, macro)
     return numbers(items[0].get(keyword) if items else dataset.get(keyword))
 
 
-def _plane(dataset: Dataset, frame: int) -> Plane | None:
+def _read_plane(dataset: Dataset, frame: int) -> Plane | None:
     """Where a frame lies; None unless position, orientation and spacing are all valid."""
-    return plane_of(*(_value(dataset, frame, *names) for names in zip(_MACROS, _PLACE, strict=True)))
+    return plane_of(*(_read_numbers(dataset, frame, *names) for names in zip(_MACROS, _PLANE_KEYWORDS, strict=True)))
 
 
 def header(path: str) -> Segmentation:
@@ -104,31 +107,36 @@ def header(path: str) -> Segmentation:
     Raises:
         DataError: it is damaged, does not describe its frames, or exceeds the limits.
     """
-    return _header(dicom.stat_dicom(path), key_fingerprint())
+    return _cached_header(dicom.stat_dicom(path), key_fingerprint())
 
 
 @functools.lru_cache(maxsize=1024)
-def _header(file: FileVersion, key: str) -> Segmentation:
-    with dicom.open_header(file.path, _READ) as (dataset, opened):
-        size, count = (int(dataset.Rows), int(dataset.Columns)), int(dataset.get("NumberOfFrames") or 1)
-        start = _find_bits(opened, file.size, dataset, count * size[0] * size[1])
+def _cached_header(file: FileVersion, key: str) -> Segmentation:
+    with dicom.open_header(file.path, _KEYWORDS) as (dataset, stream):
+        size = (int(dataset.Rows), int(dataset.Columns))
+        count = int(dataset.get("NumberOfFrames") or 1)
+        start = _find_bits(stream, file.size, dataset, count * size[0] * size[1])
         if len(dataset.get(_GROUPS[1]) or ()) not in (0, count) or count > file.size:
             raise DataError(_DAMAGED)
         kind = dataset.get("SegmentationType")
         segments = dataset.get("SegmentSequence") or ()
-        automatic = [int(each.SegmentNumber) for each in segments if each.get("SegmentAlgorithmType") == "AUTOMATIC"]
-        labels = {int(each.SegmentNumber): _label(each) for each in segments}
-        grounds: set[int] = set()
+        automatic = [
+            int(segment.SegmentNumber) for segment in segments if segment.get("SegmentAlgorithmType") == "AUTOMATIC"
+        ]
+        labels = {int(segment.SegmentNumber): _segment_label(segment) for segment in segments}
+        background_values: set[int] = set()
         if kind == "LABELMAP":
-            grounds = {number for number, label in labels.items() if label.lower() == "background"}
-            grounds = {*grounds, *map(int, numbers(dataset.get("PixelPaddingValue")))} or {0}
-            labels = {number: label for number, label in labels.items() if number not in grounds}
-        layers = tuple(_layer(dataset, frame, labels, kind == "LABELMAP") for frame in range(count))
+            background_values = {number for number, label in labels.items() if label.lower() == "background"}
+            background_values = {*background_values, *map(int, numbers(dataset.get("PixelPaddingValue")))} or {0}
+            labels = {number: label for number, label in labels.items() if number not in background_values}
+        layers = tuple(_read_layer(dataset, frame, labels, kind == "LABELMAP") for frame in range(count))
         series = dataset.get("ReferencedSeriesSequence") or ()
-        listed = [item for each in series for item in each.get("ReferencedInstanceSequence") or ()]
-        sources = [*_sources([*listed, *(dataset.get("SourceImageSequence") or ())])]
+        referenced_images = [
+            item for series_item in series for item in series_item.get("ReferencedInstanceSequence") or ()
+        ]
+        sources = [*_list_references([*referenced_images, *(dataset.get("SourceImageSequence") or ())])]
         sources += [source for layer in layers for source in layer.sources]
-        top = numbers(dataset.get("MaximumFractionalValue")) or [255]
+        max_fraction = numbers(dataset.get("MaximumFractionalValue")) or [255]
         return Segmentation(
             size=size,
             labels=labels,
@@ -136,72 +144,83 @@ def _header(file: FileVersion, key: str) -> Segmentation:
             instances=frozenset(instance for instance, _ in sources),
             space=pseudonym("series", str(dataset.get("FrameOfReferenceUID") or "")),
             may_overlap=kind != "LABELMAP" and dataset.get("SegmentsOverlap") != "NO",
-            threshold=top[0] / 2 if kind == "FRACTIONAL" else 0,
-            grounds=frozenset(grounds),
+            threshold=max_fraction[0] / 2 if kind == "FRACTIONAL" else 0,
+            grounds=frozenset(background_values),
             start=start,
             predicted=dataset.get("Manufacturer") == "medvid" and len(automatic) == len(segments),
             automatic=frozenset(automatic),
         )
 
 
-def _find_bits(opened: BinaryIO, size: int, dataset: Dataset, pixels: int) -> int | None:
+def _find_bits(stream: BinaryIO, size: int, dataset: Dataset, num_pixels: int) -> int | None:
     """Return where the pixels begin if they are uncompressed bits; any uncompressed pixels must all be there."""
     syntax = dataset.file_meta.TransferSyntaxUID
     if syntax.is_encapsulated or syntax.is_deflated:
         return None
-    start = opened.tell() + (8 if syntax.is_implicit_VR else 12)
-    if 8 * (size - start) < pixels * dataset.BitsAllocated:
+    start = stream.tell() + (8 if syntax.is_implicit_VR else 12)
+    if 8 * (size - start) < num_pixels * dataset.BitsAllocated:
         raise DataError(_DAMAGED)
     return start if dataset.BitsAllocated == 1 else None
 
 
-def _label(segment: Dataset) -> str:
+def _segment_label(segment: Dataset) -> str:
     return " ".join(str(segment.get("SegmentLabel") or "").split()) or f"segment{int(segment.SegmentNumber)}"
 
 
-def _layer(dataset: Dataset, frame: int, labels: Mapping[int, str], label_map: bool) -> Layer:
-    named = _value(dataset, frame, "SegmentIdentificationSequence", "ReferencedSegmentNumber") or [*labels]
-    if not label_map and (len(named) != 1 or named[0] not in labels):
+def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], label_map: bool) -> Layer:
+    segment_numbers = _read_numbers(dataset, frame, "SegmentIdentificationSequence", "ReferencedSegmentNumber") or [
+        *labels
+    ]
+    if not label_map and (len(segment_numbers) != 1 or segment_numbers[0] not in labels):
         raise DataError(
             f"Frame {frame + 1} of the DICOM Segmentation names none of its segments (ReferencedSegmentNumber). "
             "Export it again."
         )
-    derivations = _macro(dataset, frame, "DerivationImageSequence")
-    sources = _sources([item for each in derivations for item in each.get("SourceImageSequence") or ()])
-    phase = _value(dataset, frame, "FrameContentSequence", "TemporalPositionIndex")
-    return Layer(0 if label_map else int(named[0]), sources, _plane(dataset, frame), int(phase[0]) if phase else None)
+    derivations = _functional_group(dataset, frame, "DerivationImageSequence")
+    sources = _list_references(
+        [item for derivation in derivations for item in derivation.get("SourceImageSequence") or ()]
+    )
+    phase = _read_numbers(dataset, frame, "FrameContentSequence", "TemporalPositionIndex")
+    return Layer(
+        0 if label_map else int(segment_numbers[0]),
+        sources,
+        _read_plane(dataset, frame),
+        int(phase[0]) if phase else None,
+    )
 
 
-def _sources(items: Sequence[Dataset]) -> tuple[tuple[str, int | None], ...]:
-    found: list[tuple[str, int | None]] = []
+def _list_references(items: Sequence[Dataset]) -> tuple[tuple[str, int | None], ...]:
+    references: list[tuple[str, int | None]] = []
     for item in items:
         if instance := dicom_frames.instance_name(item.get("ReferencedSOPInstanceUID")):
             frames = numbers(item.get("ReferencedFrameNumber"))
-            found += [(instance, int(frame)) for frame in frames] if frames else [(instance, None)]
-    return tuple(dict.fromkeys(found))
+            references += [(instance, int(frame)) for frame in frames] if frames else [(instance, None)]
+    return tuple(dict.fromkeys(references))
 
 
 def read_layers(path: str, frames: Sequence[int]) -> Iterator[Array]:
     """Yield frames of a Segmentation as they are stored, integers [H,W]. DataError: it cannot be read."""
     from pydicom.pixels.utils import iter_pixels
 
-    found = header(path)
-    if found.start is not None:
-        with dicom.reading(path):
-            stored = np.memmap(path, np.uint8, "r", found.start)
-        yield from (_bits(stored, frame, found.size) for frame in frames)
+    segmentation = header(path)
+    if segmentation.start is not None:
+        with dicom.guard_reading(path):
+            stored = np.memmap(path, np.uint8, "r", segmentation.start)
+        yield from (_unpack_frame(stored, frame, segmentation.size) for frame in frames)
         return
-    with dicom.reading(path):
-        dataset = _whole(dicom.stat_dicom(path))
+    with dicom.guard_reading(path):
+        dataset = _read_dataset(dicom.stat_dicom(path))
         if dataset.BitsAllocated == 1 and not dataset.file_meta.TransferSyntaxUID.is_encapsulated:
-            layers = [_bits(np.frombuffer(dataset.PixelData, np.uint8), frame, found.size) for frame in frames]
+            layers = [
+                _unpack_frame(np.frombuffer(dataset.PixelData, np.uint8), frame, segmentation.size) for frame in frames
+            ]
         else:
             read: Any = functools.partial(iter_pixels, dataset)
             layers = list(decode_with_any(decoders_for(dataset, "DICOM file of masks"), read, frames))
     yield from layers
 
 
-def _bits(stored: Array, frame: int, size: tuple[int, int]) -> Array:
+def _unpack_frame(stored: Array, frame: int, size: tuple[int, int]) -> Array:
     """Unpack a frame, which may begin in the middle of a byte (PS3.5 8.1.1), where pydicom 3.0 raises an error."""
     count = size[0] * size[1]
     first, skipped = divmod(frame * count, 8)
@@ -210,7 +229,7 @@ def _bits(stored: Array, frame: int, size: tuple[int, int]) -> Array:
 
 
 @functools.lru_cache(maxsize=2)
-def _whole(file: FileVersion) -> Dataset:
+def _read_dataset(file: FileVersion) -> Dataset:
     from pydicom import dcmread
 
     return dcmread(file.path, force=True)

@@ -18,26 +18,26 @@ if TYPE_CHECKING:
 DEFLATED = "1.2.840.10008.1.2.1.99"
 DECODING_TAGS = ("ExtendedOffsetTable", "ExtendedOffsetTableLengths")
 
-_UNDEFINED = 0xFFFFFFFF
+_UNDEFINED_LENGTH = 0xFFFFFFFF
 _KEYWORDS = {0x0008: "FloatPixelData", 0x0009: "DoubleFloatPixelData", 0x0010: "PixelData"}
-_DEPTH = ("samples_per_pixel", "bits_allocated", "bits_stored", "pixel_representation")
+_DEPTH_OPTIONS = ("samples_per_pixel", "bits_allocated", "bits_stored", "pixel_representation")
 _YBR = ("YBR_FULL", "YBR_FULL_422")
 _YBR_TO_RGB = np.array([[1, 1, 1], [0, -0.114 * 1.772 / 0.587, 1.772], [1.402, -0.299 * 1.402 / 0.587, 0]], np.float32)
 _IMAGE_STARTS = (b"\xff\xd8\xff", b"\xff\x4f\xff")  # JPEG and JPEG-LS; JPEG 2000
 
 
-def at_pixels(file: BinaryIO, dataset: Dataset) -> bool:
+def is_at_pixel_data(file: BinaryIO, dataset: Dataset) -> bool:
     """Whether pixels begin at the current position of the file."""
     start = file.tell()
-    found = len(file.read(8)) == 8
+    has_element = len(file.read(8)) == 8
     file.seek(start)
-    return found or dataset.file_meta.TransferSyntaxUID == DEFLATED
+    return has_element or dataset.file_meta.TransferSyntaxUID == DEFLATED
 
 
-def frames_held(file: BinaryIO, dataset: Dataset, size: int, declared: int) -> int:
+def count_stored_frames(file: BinaryIO, dataset: Dataset, size: int, declared: int) -> int:
     """Return how many frames follow in a file of ``size`` bytes that is positioned at its pixels.
 
-    Where that cannot be told without decoding, it is the declared number, or 0 if there cannot be so many.
+    If that cannot be determined without decoding, return the declared number, or 0 if the file is too short for it.
     """
     from pydicom.encaps import parse_fragments
     from pydicom.pixels.utils import get_expected_length
@@ -47,8 +47,9 @@ def frames_held(file: BinaryIO, dataset: Dataset, size: int, declared: int) -> i
         return declared if size * MOST_DEFLATED >= get_expected_length(dataset) else 0
     file.seek(4 if syntax.is_implicit_VR else 8, os.SEEK_CUR)
     (length,) = struct.unpack("<L" if syntax.is_little_endian else ">L", file.read(4))
-    if length != _UNDEFINED:
-        expected, present = get_expected_length(dataset), min(length, size - file.tell())
+    if length != _UNDEFINED_LENGTH:
+        expected = get_expected_length(dataset)
+        present = min(length, size - file.tell())
         if present <= expected + 1 or dataset.PhotometricInterpretation == "YBR_FULL_422":  # often not subsampled
             return declared if present >= expected else 0
         return int(present * declared // expected)
@@ -58,32 +59,33 @@ def frames_held(file: BinaryIO, dataset: Dataset, size: int, declared: int) -> i
         return 0
     if count == declared + 1 or syntax.name == "RLE Lossless":
         return count - 1
-    starts = 0  # a frame may be split into several fragments
+    num_image_starts = 0  # a frame may be split into several fragments
     for offset in offsets[1:]:
         file.seek(offset + 8)
-        starts += file.read(3) in _IMAGE_STARTS
-    return starts or declared
+        num_image_starts += file.read(3) in _IMAGE_STARTS
+    return num_image_starts or declared
 
 
-def decode(path: str, start: int, dataset: Dataset, wanted: Sequence[int], which: str) -> Iterator[Array]:
+def decode(path: str, start: int, dataset: Dataset, frames: Sequence[int], file_description: str) -> Iterator[Array]:
     """Yield the pixels of some frames, colours as RGB, given the header and the offset at which it ends."""
     from pydicom import dcmread
     from pydicom.pixels.utils import iter_pixels
 
-    syntax, decoders = dataset.file_meta.TransferSyntaxUID, decoders_for(dataset, which)
+    syntax = dataset.file_meta.TransferSyntaxUID
+    decoders = decoders_for(dataset, file_description)
     if syntax == DEFLATED:  # has to be read completely
         read = functools.partial(iter_pixels, dcmread(path))
     else:
-        read = functools.partial(_from_file, path, start, dataset)
-    at_once = [wanted] if wanted else []
+        read = functools.partial(_iter_pixels_from_file, path, start, dataset)
+    batches = [frames] if frames else []
     if dataset.PhotometricInterpretation == "YBR_FULL_422" and not syntax.is_encapsulated:
         # pydicom 3.0 treats the second frame it yields, and all that follow, as not subsampled
-        at_once = [[number] for number in wanted]
-    for indices in at_once:
+        batches = [[number] for number in frames]
+    for indices in batches:
         yield from decode_with_any(decoders, read, indices)
 
 
-def _from_file(
+def _iter_pixels_from_file(
     path: str, start: int, dataset: Dataset, indices: Sequence[int], decoding_plugin: str
 ) -> Iterator[Array]:
     """As pydicom's ``iter_pixels``, which would parse the header again for each clip: it grows with the frames."""
@@ -98,11 +100,13 @@ def _from_file(
         options = as_pixel_options(dataset, transfer_syntax_uid=syntax, pixel_keyword=_KEYWORDS[number])
         if not syntax.is_implicit_VR:
             options["pixel_vr"] = element[4:6].decode()
-        if usual := [options.get(name) for name in _DEPTH] == [3, 8, 8, 0]:
+        is_8_bit_colour = [options.get(name) for name in _DEPTH_OPTIONS] == [3, 8, 8, 0]
+        if is_8_bit_colour:
             options["as_rgb"] = False
         frames = get_decoder(syntax).iter_array(file, indices=indices, decoding_plugin=decoding_plugin, **options)
-        for pixels, found in frames:  # a JPEG stream may overrule the header
-            yield ybr_to_rgb(pixels) if usual and found["photometric_interpretation"] in _YBR else pixels
+        for pixels, properties in frames:  # a JPEG stream may overrule the header
+            is_ybr = is_8_bit_colour and properties["photometric_interpretation"] in _YBR
+            yield ybr_to_rgb(pixels) if is_ybr else pixels
 
 
 def ybr_to_rgb(pixels: Array) -> Array:

@@ -1,4 +1,4 @@
-"""Several recordings shown one after another as one video: a patient's visits."""
+"""Concatenate several recordings, such as a patient's visits, into one video."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -34,10 +34,10 @@ class Part:
 def join(sources: Sequence[Source], frames: Sequence[int]) -> Source:
     """Return the source that shows recordings, with ``frames`` frames each, one after another."""
     pairs = zip(sources, frames, strict=True)
-    parts = tuple(Part(each.reader, len(each.paths), count, each.options) for each, count in pairs)
+    parts = tuple(Part(source.reader, len(source.paths), count, source.options) for source, count in pairs)
     return Source(
         reader=f"{__name__}:read_joined",
-        paths=tuple(path for each in sources for path in each.paths),
+        paths=tuple(path for source in sources for path in source.paths),
         options=parts,
     )
 
@@ -48,31 +48,37 @@ def read_joined(source: Source, frames: Sequence[int]) -> Array:
     Raises:
         DataError: a frame does not exist, or a file cannot be read; the text names it.
     """
-    wanted = np.asarray(frames, np.int64)
-    parts: tuple[Part, ...] = source.options
-    check_range(f"the history that starts with {source.paths[0]}", sorted(frames), sum(part.frames for part in parts))
-    height, width = image_size(_source(source, 0))
-    found = np.empty((len(wanted), height, width, 3), np.uint8)
-    first = 0
-    for number, part in enumerate(parts):
-        places = np.flatnonzero((wanted >= first) & (wanted < first + part.frames))
-        if len(places):
-            images = read_images(_source(source, number), (wanted[places] - first).tolist())
-            found[places] = [_fit(image, height, width) for image in images]
-        first += part.frames
-    return found
+    indices = np.asarray(frames, np.int64)
+    recordings: tuple[Part, ...] = source.options
+    check_range(
+        f"the history that starts with {source.paths[0]}",
+        sorted(frames),
+        sum(recording.frames for recording in recordings),
+    )
+    height, width = image_size(_recording_source(source, 0))
+    video = np.empty((len(indices), height, width, 3), np.uint8)
+    first_frame = 0
+    for recording_index, part in enumerate(recordings):
+        positions = np.flatnonzero((indices >= first_frame) & (indices < first_frame + part.frames))
+        if len(positions):
+            images = read_images(
+                _recording_source(source, recording_index), (indices[positions] - first_frame).tolist()
+            )
+            video[positions] = [_resize(image, height, width) for image in images]
+        first_frame += part.frames
+    return video
 
 
-def _fit(image: Array, height: int, width: int) -> Array:
+def _resize(image: Array, height: int, width: int) -> Array:
     """Resize a frame bilinearly. Pillow shrinks it, since OpenCV would skip pixels."""
     if image.shape[0] <= height and image.shape[1] <= width:
         return cv2.resize(image, (width, height))
     return np.asarray(Image.fromarray(image).resize((width, height), Image.Resampling.BILINEAR))
 
 
-def _source(source: Source, number: int) -> Source:
+def _recording_source(source: Source, index: int) -> Source:
     """Return one of the recordings."""
-    parts: tuple[Part, ...] = source.options
-    start = sum(part.files for part in parts[:number])
-    paths = source.paths[start : start + parts[number].files]
-    return replace(source, reader=parts[number].reader, paths=paths, options=parts[number].options)
+    recordings: tuple[Part, ...] = source.options
+    start = sum(part.files for part in recordings[:index])
+    paths = source.paths[start : start + recordings[index].files]
+    return replace(source, reader=recordings[index].reader, paths=paths, options=recordings[index].options)

@@ -1,10 +1,10 @@
 """NIfTI cines through nibabel, imported only when such a file is read: axes (x, y, t), or (x, y, slice, t).
 
-How pixels are converted: pictures are transposed, x to columns and y to rows; the orientation in the header is not
+How pixels are converted: images are transposed, x to columns and y to rows; the orientation in the header is not
 applied. Bytes (uint8) are used unchanged. All other types are scaled by one linear map per file, its smallest value to
 0 and its largest to 255, so that frames stay comparable; NaN becomes black. That map depends on the whole file, so a
-score of frame t depends on later frames. For strictly causal use, store bytes. A model that records its form reads the
-file's own values and orientation instead; see `medvid.prediction.adapting.reading`.
+score of frame t depends on later frames. For strictly causal use, store bytes. A model with stored training statistics
+reads the file's original values and orientation instead; see `medvid.prediction.adapting.reading`.
 
 In masks, pixels keep their integers. If the headers say that the axes of a mask and its NIfTI cine run in different
 directions, the mask is reoriented to the cine: some annotation programs write such files.
@@ -44,10 +44,10 @@ __all__ = ["count_cines", "unpacked_bytes"]
 SLICE_READER = f"{__name__}:read_slice"
 """Reads one slice of a stack as a cine; the ``options`` of its source are a `Slice`."""
 
-_HEADER, _GZIP_END = 352, 8
-"""Bytes of the header of a NIfTI file, and of the checksum and size that a gzip file ends with."""
+_HEADER_BYTES = 352
+_GZIP_TRAILER_BYTES = 8  # the checksum and size with which a gzip file ends
 
-_REMEMBERED_FILES = 4096
+_CACHED_FILES = 4096
 _COMMENT = 6  # the code of such an extension of the header
 
 _MILLIMETRES = {"mm": 1.0, "meter": 1000.0, "micron": 0.001, "unknown": 1.0}
@@ -55,8 +55,11 @@ _SECONDS = {"sec": 1.0, "msec": 1e-3, "usec": 1e-6, "unknown": 1.0}
 _DEFAULT_SCALE = (
     "the pixel size is unknown: the NIfTI header has 1 mm and no position, which converters write by default"
 )
-_LARGEST_PIXEL, _LONGEST_FRAME = 20, 2
-"""Pixels of more mm than this, and frames of at least so many seconds without a unit, betray a wrong unit."""
+_MAX_SPACING_MM = 20
+"""A larger pixel spacing, in mm, indicates a wrong unit."""
+
+_MAX_FRAME_INTERVAL_S = 2
+"""A frame interval of at least this many seconds indicates a wrong or missing unit."""
 
 
 class Slice(tuple[int, ...]):
@@ -83,13 +86,13 @@ class _Volume:
 
 @dataclass(frozen=True)
 class Layout:
-    """What a header says about the voxels.
+    """The voxel grid of a NIfTI file, and its position in the patient.
 
     Attributes:
         shape: their number along x, y, z and time.
         affines: from a voxel to its position (see `medvid_standard.formats.planes`): by the sform, and by the qform if
             that differs; none if the header gives no position.
-        is_default: whether that is the position which programs write that ignore positions.
+        is_default: whether the affine is the identity (up to signs), as written by programs that ignore positions.
     """
 
     shape: tuple[int, ...]
@@ -103,7 +106,7 @@ def probe(path: str) -> CineInfo:
 
 
 def probe_slice(path: str) -> CineInfo:
-    """Read what the header of a stack (x, y, slice, time) says about each slice."""
+    """Read the header of a stack (x, y, slice, time), and describe one of its slices as a cine."""
     return _probe(FileVersion.require(path, "NIfTI file"), True)
 
 
@@ -111,107 +114,115 @@ def count_cines(path: str) -> int:
     """Return the number of slices of a stack of cines; 1 for any other file, such as a series of slow volumes."""
     with suppress(DataError):
         slices, times = layout(path).shape[2:]
-        if min(slices, times) > 1 and not ((fps := probe_slice(path).fps) and fps * _LONGEST_FRAME <= 1):
-            return slices
+        if min(slices, times) > 1:
+            fps = probe_slice(path).fps
+            is_slow = fps and fps * _MAX_FRAME_INTERVAL_S <= 1
+            if not is_slow:
+                return slices
     return 1
 
 
-@functools.lru_cache(maxsize=_REMEMBERED_FILES)
-def _probe(file: FileVersion, stack: bool) -> CineInfo:
+@functools.lru_cache(maxsize=_CACHED_FILES)
+def _probe(file: FileVersion, is_stack: bool) -> CineInfo:
     path = file.path
     with report_damage("NIfTI", path):
-        header = _load_version(file)
-        axes = _axes(header, path)
-        shape = (axes[0], axes[1], axes[3]) if stack else _shape(header, path)
-        if file.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _end(header):
+        header = _cached_header(file)
+        axes = _volume_shape(header, path)
+        shape = (axes[0], axes[1], axes[3]) if is_stack else _cine_shape(header, path)
+        if file.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _data_end(header):
             raise DataError(
                 f"The {name_file('NIfTI file', path)} ends before its {shape[2]} frames do: it is truncated. {REMEDY}"
             )
-        space, time = header.get_xyzt_units()
+        space_unit, time_unit = header.get_xyzt_units()
         zooms = [float(zoom) for zoom in header.get_zooms()]
-        step = _known(zooms[3], _SECONDS[time], time) if len(zooms) > 3 and time in _SECONDS else None
-        sides = [_known(zoom, _MILLIMETRES[space], space) for zoom in zooms[:2]]
-        spacing = (sides[1], sides[0]) if sides[0] and sides[1] else None
+        interval_s = (
+            _convert_zoom(zooms[3], _SECONDS[time_unit], time_unit)
+            if len(zooms) > 3 and time_unit in _SECONDS
+            else None
+        )
+        zooms_mm = [_convert_zoom(zoom, _MILLIMETRES[space_unit], space_unit) for zoom in zooms[:2]]
+        spacing = (zooms_mm[1], zooms_mm[0]) if zooms_mm[0] and zooms_mm[1] else None
         notes: list[Note] = []
         give_spacing = for_commands(". For lengths and volumes, give spacing_mm in a manifest")
         if spacing == (1, 1) and not header.get_best_affine()[:3, 3].any():
             spacing = None
             notes.append(Remark("note", _DEFAULT_SCALE + give_spacing, code=CineInfo.UNSCALED))
-        if step and shape[2] > 1 and step >= _LONGEST_FRAME:
-            known = time != "unknown"
+        if interval_s and shape[2] > 1 and interval_s >= _MAX_FRAME_INTERVAL_S:
+            has_unit = time_unit != "unknown"
             notes.append(
-                f"the NIfTI header gives {_LONGEST_FRAME} s or more between frames, which is used; if it means ms, "
-                f"correct its unit{for_commands(' or give fps in a manifest')}"
-                if known
+                f"the NIfTI header gives {_MAX_FRAME_INTERVAL_S} s or more between frames, which is used; if it means "
+                f"ms, correct its unit{for_commands(' or give fps in a manifest')}"
+                if has_unit
                 else "the NIfTI header gives the time between frames without a unit, and it may be ms: the frame rate "
                 f"counts as unknown{for_commands('. Give fps in a manifest')}"
             )
-            step = step if known else None
-        if spacing and max(spacing) > _LARGEST_PIXEL:
+            interval_s = interval_s if has_unit else None
+        if spacing and max(spacing) > _MAX_SPACING_MM:
             spacing = None
             text = (
-                f"the pixel size is unknown: the NIfTI header gives pixels of more than {_LARGEST_PIXEL} mm, so its "
+                f"the pixel size is unknown: the NIfTI header gives pixels of more than {_MAX_SPACING_MM} mm, so its "
                 f"unit is probably wrong{give_spacing}"
             )
             notes.append(Remark("doubt", text, code=CineInfo.UNSCALED))
-        if not stack and axes[2] > 1:
-            notes += describe_volume(next(iter(_forms(header)), np.diag([*zooms[:3], 1])))
-        return CineInfo(shape[2], 1 / step if step else None, spacing, notes=tuple(notes))
+        if not is_stack and axes[2] > 1:
+            notes += describe_volume(next(iter(_valid_affines(header)), np.diag([*zooms[:3], 1])))
+        return CineInfo(shape[2], 1 / interval_s if interval_s else None, spacing, notes=tuple(notes))
 
 
 def layout(path: str) -> Layout:
     """Read the header of a cine or of a volume with slices."""
     with report_damage("NIfTI", path):
-        header = _load(path)
+        header = _load_header(path)
         to_patient = np.diag([-1.0, -1, 1, 1])
         to_patient[:3] *= _MILLIMETRES[header.get_xyzt_units()[0]]
-        forms = _forms(header)
-        return Layout(_axes(header, path), tuple(to_patient @ form for form in forms), _is_default(forms))
+        forms = _valid_affines(header)
+        return Layout(_volume_shape(header, path), tuple(to_patient @ form for form in forms), _is_default(forms))
 
 
-def _end(header: Any) -> int:
+def _data_end(header: Any) -> int:
     """Where the values of an uncompressed file end, in bytes."""
     count: int = math.prod(header.get_data_shape())
     return int(header.get_data_offset()) + count * int(header.get_data_dtype().itemsize)
 
 
-def _known(zoom: float, unit: float, name: str) -> float | None:
-    """A size in mm or s; None if it is invalid, or 1 without a unit: the content of a header that nobody filled in."""
+def _convert_zoom(zoom: float, unit: float, name: str) -> float | None:
+    """Convert a zoom (pixdim) to mm or s; None if it is invalid, or is the default of 1 without a unit."""
     return zoom * unit if np.isfinite(zoom) and zoom > 0 and (name != "unknown" or zoom != 1) else None
 
 
 def size(path: str, cine: str = "") -> tuple[int, int]:
     """Return height and width; for a mask, after reorientation to its ``cine``."""
     with report_damage("NIfTI", path):
-        width, height, _ = _shape(_load(path), path)
-    return _turn(path, cine)[0].size((height, width))
+        width, height, _ = _cine_shape(_load_header(path), path)
+    return _mask_orientation(path, cine)[0].size((height, width))
 
 
 def require_fit(path: str, cine: str, frames: int) -> None:
-    """Refuse masks that differ from their cine in size or position, or are not so many."""
-    wanted = (*size(cine), frames)
-    found = (*size(path, cine), probe(path).frames)
-    if found != wanted:
+    """Raise a `DataError` if a mask differs from its cine in size, position or number of frames."""
+    expected_shape = (*size(cine), frames)
+    mask_shape = (*size(path, cine), probe(path).frames)
+    if mask_shape != expected_shape:
         raise DataError(
-            f"{path} has (rows, columns, frames) {found}, its clip calls for {wanted}: they do not belong together"
+            f"{path} has (rows, columns, frames) {mask_shape}, its clip calls for {expected_shape}: they do not belong "
+            "together"
         )
 
 
 def unpacked_bytes(path: str) -> int:
     """Return the size of the uncompressed file according to its header."""
     with report_damage("NIfTI", path):
-        return _end(_load(path))
+        return _data_end(_load_header(path))
 
 
 def release() -> None:
-    """Forget the values of the last files, which are mapped from disk or held in memory."""
+    """Clear the cache of volumes, which are memory-mapped or held in memory."""
     _volume.cache_clear()
 
 
 def recording(path: str) -> bytes:
     """Return a hash of the voxels as stored; for a compressed file, the checksum of its whole content."""
     with open(path, "rb") as file:
-        file.seek(os.path.getsize(path) - _GZIP_END if path.endswith(".gz") else _HEADER)
+        file.seek(os.path.getsize(path) - _GZIP_TRAILER_BYTES if path.endswith(".gz") else _HEADER_BYTES)
         return spread(file)
 
 
@@ -226,14 +237,14 @@ def read_slice(source: Source, frames: Sequence[int]) -> Array:
 
 
 def is_deep(path: str) -> bool:
-    """Whether a file holds other numbers than plain bytes."""
+    """Whether a file holds anything but unscaled uint8."""
     with report_damage("NIfTI", path):
-        header = _load(path)
+        header = _load_header(path)
         return bool(header.get_data_dtype() != np.uint8 or header.get_slope_inter() not in ((1, 0), (None, None)))
 
 
 def read_values(path: str, frames: Sequence[int], plane: int | None) -> Array:
-    """Read frames of a cine, or of a slice of a stack, with their own values, float [T,H,W]."""
+    """Read frames of a cine, or of a slice of a stack, with their original values, float [T,H,W]."""
     with report_damage("NIfTI", path):
         volume = _volume(FileVersion.require(path, "NIfTI file"))
         stored: Array = _pick_frames(volume, path, frames, plane).astype(float)
@@ -242,9 +253,9 @@ def read_values(path: str, frames: Sequence[int], plane: int | None) -> Array:
 
 def _pick_frames(volume: _Volume, path: str, frames: Sequence[int], plane: int | None) -> Array:
     check_range(path, sorted(frames), (probe if plane is None else probe_slice)(path).frames)
-    grey = _pick(volume.frames if plane is None else volume.stored[:, :, plane], frames)
-    for frame, picture in zip(frames, grey, strict=True):
-        if grey.dtype.kind == "f" and not np.isfinite(picture).any():
+    grey = _copy_frames(volume.frames if plane is None else volume.stored[:, :, plane], frames)
+    for frame, image in zip(frames, grey, strict=True):
+        if grey.dtype.kind == "f" and not np.isfinite(image).any():
             raise DataError(
                 f"The {name_file('NIfTI file', path)} shows nothing: frame {frame} holds only NaN. {REMEDY}"
             )
@@ -257,35 +268,39 @@ def _read(path: str, frames: Sequence[int], plane: int | None) -> Array:
         volume = _volume(key)
         grey = _pick_frames(volume, path, frames, plane)
         if grey.dtype != np.uint8:
-            low, high = _extremes(key)
+            low, high = _value_range(key)
             grey = scale_to_bytes(grey, high, low) if volume.slope < 0 else scale_to_bytes(grey, low, high)
     return np.stack([grey] * 3, axis=-1)
 
 
 def read_raw(path: str, frames: Sequence[int], cine: str = "") -> Array:
     """Read the requested frames as integers, [T,H,W]; a mask is reoriented to its ``cine``."""
-    turn, backwards = _turn(path, cine)
+    turn, is_reversed = _mask_orientation(path, cine)
     with report_damage("NIfTI", path):
         check_range(path, sorted(frames), probe(path).frames)
         volume = _volume(FileVersion.require(path, "NIfTI file"))
-        return turn.of(_integers(_pick(volume.frames[..., :: -1 if backwards else 1], frames), volume, path))
+        return turn.apply(
+            _to_labels(_copy_frames(volume.frames[..., :: -1 if is_reversed else 1], frames), volume, path)
+        )
 
 
-def read_slices(path: str, across: int, places: Sequence[tuple[int, int]]) -> Array:
-    """Read pictures from a volume as integers, [T,H,W]; of the two axes in a picture, the first runs to the right.
+def read_slices(path: str, slice_axis: int, positions: Sequence[tuple[int, int]]) -> Array:
+    """Read images from a volume as integers, [T,H,W]; of the two axes in an image, the first runs to the right.
 
     Args:
         path: the file.
-        across: the axis that counts slices.
-        places: slice and time of each picture.
+        slice_axis: the axis that counts slices.
+        positions: slice and time of each picture.
     """
     with report_damage("NIfTI", path):
         volume = _volume(FileVersion.require(path, "NIfTI file"))
-        slices = np.moveaxis(volume.stored, across, 2)
-        return _integers(np.stack([slices[:, :, number, time].T for number, time in places]), volume, path)
+        slices = np.moveaxis(volume.stored, slice_axis, 2)
+        return _to_labels(
+            np.stack([slices[:, :, slice_index, time].T for slice_index, time in positions]), volume, path
+        )
 
 
-def _integers(values: Array, volume: _Volume, path: str) -> Array:
+def _to_labels(values: Array, volume: _Volume, path: str) -> Array:
     """The class numbers that stored values stand for."""
     if volume.slope != 1 or volume.intercept != 0:
         values = values * volume.slope + volume.intercept
@@ -294,79 +309,87 @@ def _integers(values: Array, volume: _Volume, path: str) -> Array:
 
 def drawn_frames(path: str, cine: str = "") -> tuple[int, ...]:
     """Return the numbers of the frames of a mask with any value other than 0; the whole file is read."""
-    _, backwards = _turn(path, cine)
+    _, is_reversed = _mask_orientation(path, cine)
     with report_damage("NIfTI", path):
         count = probe(path).frames
         volume = _volume(FileVersion.require(path, "NIfTI file"))
-        stored, empty = volume.frames[..., :: -1 if backwards else 1], -volume.intercept / volume.slope
-        return tuple(t for t in range(count) if (stored[:, :, t] != empty).any())
+        stored = volume.frames[..., ::-1] if is_reversed else volume.frames
+        stored_zero = -volume.intercept / volume.slope
+        return tuple(t for t in range(count) if (stored[:, :, t] != stored_zero).any())
 
 
-def _turn(path: str, cine: str) -> tuple[Turn, bool]:
-    """What lays a mask on its cine, if there is one, and whether its frames run backwards."""
+def _mask_orientation(path: str, cine: str) -> tuple[Turn, bool]:
+    """Return the transform that aligns a mask with its cine, if one is given, and whether its frames are reversed."""
     if not cine:
         return Turn(), False
-    theirs = FileVersion.require(cine, "NIfTI file")
+    cine_file = FileVersion.require(cine, "NIfTI file")
     with report_damage("NIfTI", path):
-        return _turn_of(FileVersion.require(path, "NIfTI file"), theirs)
+        return _compare_orientations(FileVersion.require(path, "NIfTI file"), cine_file)
 
 
-@functools.lru_cache(maxsize=_REMEMBERED_FILES)
-def _turn_of(mask: FileVersion, cine: FileVersion) -> tuple[Turn, bool]:
+@functools.lru_cache(maxsize=_CACHED_FILES)
+def _compare_orientations(mask: FileVersion, cine: FileVersion) -> tuple[Turn, bool]:
     """Compare the headers of a mask and its cine.
 
     Raises:
-        DataError: according to them, the two show different places.
+        DataError: their affines place them in different positions, or are ambiguous.
     """
-    ours = _load_version(mask)
-    theirs = _load_version(cine)
-    own, others = _forms(ours), _forms(theirs)
-    if not own or not others or np.allclose(own[0], others[0], atol=1e-4):
+    mask_header = _cached_header(mask)
+    cine_header = _cached_header(cine)
+    mask_affines = _valid_affines(mask_header)
+    cine_affines = _valid_affines(cine_header)
+    if not mask_affines or not cine_affines or np.allclose(mask_affines[0], cine_affines[0], atol=1e-4):
         return Turn(), False
-    lengths = _shape(ours, mask.path)
-    wanted = _shape(theirs, cine.path)
-    found, elsewhere = set(), "does not lie where"
-    for form, other in itertools.product(layout(mask.path).affines, layout(cine.path).affines):
-        steps = np.linalg.solve(other, form)  # from pixels of the mask to pixels of the cine
-        turn = turn_between(steps[:2, [0, 1, 3]], lengths[1::-1], wanted[1::-1])
-        near = max(0.5, NEAR / float(np.linalg.norm(other[:3, 2])))
-        ends = [distance(steps[2, [0, 1, 3]] - (0, 0, end), lengths[1::-1]) for end in (0, wanted[2] - 1)]
-        is_series = len(ours.get_data_shape()) == 3 and lengths[2] > 1
-        backwards = is_series and steps[2, 2] < 0 and ends[1] < min(near, ends[0])
-        if turn and (ends[0] <= near or backwards or lengths[2] != wanted[2]):
-            found.add((turn, bool(backwards)))
+    mask_shape = _cine_shape(mask_header, mask.path)
+    cine_shape = _cine_shape(cine_header, cine.path)
+    mask_size = mask_shape[1::-1]
+    orientations = set()
+    mismatch = "does not lie where"
+    for mask_affine, cine_affine in itertools.product(layout(mask.path).affines, layout(cine.path).affines):
+        mask_to_cine = np.linalg.solve(cine_affine, mask_affine)  # from voxel to voxel
+        turn = turn_between(mask_to_cine[:2, [0, 1, 3]], mask_size, cine_shape[1::-1])
+        tolerance = max(0.5, NEAR / float(np.linalg.norm(cine_affine[:3, 2])))
+        to_slice_index = mask_to_cine[2, [0, 1, 3]]
+        distance_to_first = distance(to_slice_index, mask_size)
+        distance_to_last = distance(to_slice_index - (0, 0, cine_shape[2] - 1), mask_size)
+        is_series = len(mask_header.get_data_shape()) == 3 and mask_shape[2] > 1
+        is_reversed = is_series and mask_to_cine[2, 2] < 0 and distance_to_last < min(tolerance, distance_to_first)
+        if turn and (distance_to_first <= tolerance or is_reversed or mask_shape[2] != cine_shape[2]):
+            orientations.add((turn, bool(is_reversed)))
         elif turn:
-            elsewhere = "is on another slice: it does not lie where"
-    if len(found) > 1:
+            mismatch = "is on another slice: it does not lie where"
+    if len(orientations) > 1:
         raise DataError(
             f"The orientation of the mask {mask.path} on its cine {cine.path} is ambiguous: qform and sform contradict "
             "each other, and programs differ in which they follow. Save both files with one affine in both forms."
         )
-    if found or _is_default(own):
-        return found.pop() if found else (Turn(), False)
+    if orientations:
+        return orientations.pop()
+    if _is_default(mask_affines):
+        return Turn(), False
     raise DataError(
-        f"The mask {mask.path} {elsewhere} its cine {cine.path} does, by the affines in their headers. If it was "
+        f"The mask {mask.path} {mismatch} its cine {cine.path} does, by the affines in their headers. If it was "
         "drawn pixel on pixel, save it with the affine of the cine; otherwise resample it to the cine."
     )
 
 
-def _forms(header: Any) -> list[Array]:
+def _valid_affines(header: Any) -> list[Array]:
     """The valid affines of a header: the sform, and the qform if it differs."""
-    found: list[Array] = []
+    affines: list[Array] = []
     for read in (header.get_sform, header.get_qform):
         with suppress(ValueError):  # a quaternion that is no rotation
-            form, _ = read(coded=True)
-            valid = form is not None and np.isfinite(form).all() and np.linalg.matrix_rank(form) == 4
-            if valid and not (found and np.allclose(form, found[0], atol=1e-3)):
-                found.append(form)
-    return found
+            affine, _ = read(coded=True)
+            is_valid = affine is not None and np.isfinite(affine).all() and np.linalg.matrix_rank(affine) == 4
+            if is_valid and not (affines and np.allclose(affine, affines[0], atol=1e-3)):
+                affines.append(affine)
+    return affines
 
 
 def _is_default(forms: Sequence[Array]) -> bool:
     return not forms or np.array_equal(np.abs(forms[0]), np.eye(4))
 
 
-def _pick(stored: Array, frames: Sequence[int]) -> Array:
+def _copy_frames(stored: Array, frames: Sequence[int]) -> Array:
     """Copy the requested frames of [x,y,t] to [T,H,W]."""
     return np.ascontiguousarray(np.moveaxis(stored[:, :, list(frames)], (2, 1, 0), (0, 1, 2)))
 
@@ -375,38 +398,38 @@ def _pick(stored: Array, frames: Sequence[int]) -> Array:
 def _volume(version: FileVersion) -> _Volume:
     """Open the values: mapped from the file if it is uncompressed, else in memory."""
     path = version.path
-    header = _load_version(version)
-    shape = _axes(header, path)
-    if version.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _end(header):
+    header = _cached_header(version)
+    shape = _volume_shape(header, path)
+    if version.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _data_end(header):
         raise DataError(f"The {name_file('NIfTI file', path)} cannot be read: it is truncated. {REMEDY}")
     if not path.lower().endswith(".gz"):
-        return _values(path, header, shape)
+        return _read_volume(path, header, shape)
     advice = "Unpack it: a .nii file has no such limit."
-    limits.check_bytes(f"What {path} unpacks to", _end(header), limits.UNPACKED_BYTES, advice)
+    limits.check_bytes(f"What {path} unpacks to", _data_end(header), limits.UNPACKED_BYTES, advice)
     with gzip.open(path) as file:
-        volume = _values(file, header, shape)
+        volume = _read_volume(file, header, shape)
         end = file.seek(limits.UNPACKED_BYTES + 1)  # to the checksum at the end, which nibabel does not reach
     limits.check_bytes(f"What {path} unpacks to", end, limits.UNPACKED_BYTES, advice)
     return volume
 
 
-def _values(file: str | gzip.GzipFile, header: Any, shape: tuple[int, ...]) -> _Volume:
+def _read_volume(file: str | gzip.GzipFile, header: Any, shape: tuple[int, ...]) -> _Volume:
     from nibabel.arrayproxy import ArrayProxy
 
     proxy: Any = ArrayProxy(file, header)
     return _Volume(proxy.get_unscaled().reshape(shape, order="F"), float(proxy.slope), float(proxy.inter))
 
 
-@functools.lru_cache(maxsize=_REMEMBERED_FILES)
-def _extremes(key: FileVersion) -> tuple[float, float]:
+@functools.lru_cache(maxsize=_CACHED_FILES)
+def _value_range(key: FileVersion) -> tuple[float, float]:
     """The smallest and the largest number in a file, as stored."""
     stored = _volume(key).stored
-    pictures = (stored[:, :, plane, time] for time, plane in np.ndindex(stored.shape[3], stored.shape[2]))
-    return find_extremes(pictures, f"The {name_file('NIfTI file', key.path)}")
+    images = (stored[:, :, plane, time] for time, plane in np.ndindex(stored.shape[3], stored.shape[2]))
+    return find_extremes(images, f"The {name_file('NIfTI file', key.path)}")
 
 
 class _HeaderFile(gzip.GzipFile):
-    """A compressed file that is read only up to the limit of a header: nibabel believes any size of an extension."""
+    """A gzip file that refuses to read past the header size limit: nibabel trusts any size that an extension claims."""
 
     def read(self, size: int | None = -1) -> bytes:
         if size is None or not 0 <= size <= limits.HEADER_BYTES - self.tell():
@@ -417,9 +440,9 @@ class _HeaderFile(gzip.GzipFile):
 def read_texts(path: str) -> tuple[bytes, list[bytes]]:
     """Return the description in a header, and the comments in its extensions."""
     with report_damage("NIfTI", path):
-        header = _load(path)
+        header = _load_header(path)
         extensions = _read_header(path).extensions if header.get_data_offset() != header.single_vox_offset else ()
-        comments = [bytes(each.get_content()) for each in extensions if each.get_code() == _COMMENT]
+        comments = [bytes(extension.get_content()) for extension in extensions if extension.get_code() == _COMMENT]
         return header["descrip"].item(), comments
 
 
@@ -436,12 +459,12 @@ def _read_header(path: str) -> Any:
     raise ValueError("it does not begin with a header")
 
 
-def _load(path: str) -> Any:
-    return _load_version(FileVersion.require(path, "NIfTI file"))
+def _load_header(path: str) -> Any:
+    return _cached_header(FileVersion.require(path, "NIfTI file"))
 
 
-@functools.lru_cache(maxsize=_REMEMBERED_FILES)
-def _load_version(file: FileVersion) -> Any:
+@functools.lru_cache(maxsize=_CACHED_FILES)
+def _cached_header(file: FileVersion) -> Any:
     """Return a header without its extensions. A cine's single slice becomes the third axis, wherever it was stored."""
     header = _read_header(file.path)
     header.extensions.clear()
@@ -459,17 +482,17 @@ def _load_version(file: FileVersion) -> Any:
     return moved
 
 
-def _shape(header: Any, path: str) -> tuple[int, int, int]:
+def _cine_shape(header: Any, path: str) -> tuple[int, int, int]:
     """Return the number of columns, rows and frames.
 
     Raises:
         DataError: if the axes are different.
     """
-    shape = _axes(header, path)
+    shape = _volume_shape(header, path)
     if len(header.get_data_shape()) > 3 and shape[2] != 1:
         alternative = for_commands(
             " In predict, a manifest or class folders, each slice is a cine if the header gives less than "
-            f"{_LONGEST_FRAME} s between volumes."
+            f"{_MAX_FRAME_INTERVAL_S} s between volumes."
         )
         raise DataError(
             f"The {name_file('NIfTI file', path)} holds {shape[2]} slices in each of {shape[3]} volumes (axes "
@@ -478,7 +501,7 @@ def _shape(header: Any, path: str) -> tuple[int, int, int]:
     return shape[0], shape[1], shape[2] * shape[3]
 
 
-def _axes(header: Any, path: str) -> tuple[int, ...]:
+def _volume_shape(header: Any, path: str) -> tuple[int, ...]:
     """Return the number of voxels along x, y, z and time.
 
     Raises:

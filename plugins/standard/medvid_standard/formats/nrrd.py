@@ -41,21 +41,23 @@ class Axes(NamedTuple):
     time: int | None
 
 
-def axes_of(found: Header) -> Axes:
-    """Tell the axes of a cine apart. DataError: it is no video of one plane, or exceeds the limits."""
-    sizes = found.sizes
-    path = found.file.path
-    colour = found.kinds[0] in _COLOURS and sizes[0] in (3, 4)
-    lists = [axis for axis in range(colour, len(sizes)) if axis not in found.spatial and sizes[axis] > 1]
-    kept = found.spatial
-    while len(kept) + len(lists) > 3 and (flat := [axis for axis in kept if sizes[axis] == 1]):
-        kept.remove(flat[-1])
-    if len(kept) < 2 or len(kept) + len(lists) > 3:
+def axes_of(file_header: Header) -> Axes:
+    """Identify the x, y and time axes. DataError: the file is no video of one plane, or exceeds the limits."""
+    sizes = file_header.sizes
+    path = file_header.file.path
+    has_colour_axis = file_header.kinds[0] in _COLOURS and sizes[0] in (3, 4)
+    first_axis = 1 if has_colour_axis else 0
+    spatial_axes = file_header.spatial
+    list_axes = [axis for axis in range(first_axis, len(sizes)) if axis not in spatial_axes and sizes[axis] > 1]
+    singleton_axes = [axis for axis in spatial_axes if sizes[axis] == 1]
+    while len(spatial_axes) + len(list_axes) > 3 and singleton_axes:
+        spatial_axes.remove(singleton_axes.pop())
+    if len(spatial_axes) < 2 or len(spatial_axes) + len(list_axes) > 3:
         raise DataError(
             f"The {name_file('NRRD file', path)} has the axes {sizes}: it is not a video of one plane. Save each slice "
             "as a file of the axes (x, y, time)."
         )
-    x, y, *time = (*kept, *lists)
+    x, y, *time = (*spatial_axes, *list_axes)
     check_limits(f"The {name_file('NRRD file', path)}", sizes[y], sizes[x], sizes[time[0]] if time else 1)
     return Axes(x, y, time[0] if time else None)
 
@@ -72,30 +74,32 @@ def is_segmentation(path: str) -> bool:
 
 def probe(path: str) -> CineInfo:
     """Read the header."""
-    found = header(path)
-    axes, affine, spacing = axes_of(found), found.affine, None
+    file_header = header(path)
+    axes = axes_of(file_header)
+    affine = file_header.affine
+    spacing = None
     if affine is not None:
         steps = np.linalg.norm(affine[:3, :3], axis=0)
-        row, column = (float(steps[found.spatial.index(axis)]) for axis in (axes.y, axes.x))
+        row, column = (float(steps[file_header.spatial.index(axis)]) for axis in (axes.y, axes.x))
         spacing = None if (row, column) == (1, 1) and not affine[:3, 3].any() else (row, column)  # the default
-    fps, times_s, notes = read_timing(found, axes.time)
-    frames = 1 if axes.time is None else found.sizes[axes.time]
-    has_slices = axes.time in found.spatial and frames > 1 and not fps
+    fps, times_s, notes = read_timing(file_header, axes.time)
+    frames = 1 if axes.time is None else file_header.sizes[axes.time]
+    has_slices = axes.time in file_header.spatial and frames > 1 and not fps
     volume_notes = describe_volume(affine) if affine is not None and has_slices else []
     return CineInfo(frames, fps, spacing, times_s, notes=(*notes, *volume_notes))
 
 
 def size(path: str) -> tuple[int, int]:
     """Return height and width."""
-    found = header(path)
-    axes = axes_of(found)
-    return found.sizes[axes.y], found.sizes[axes.x]
+    file_header = header(path)
+    axes = axes_of(file_header)
+    return file_header.sizes[axes.y], file_header.sizes[axes.x]
 
 
 def unpacked_bytes(path: str) -> int:
     """Return the size of the uncompressed values according to the header."""
-    found = header(path)
-    return math.prod(found.sizes) * found.dtype.itemsize
+    file_header = header(path)
+    return math.prod(file_header.sizes) * file_header.dtype.itemsize
 
 
 def recording(path: str) -> bytes:
@@ -105,23 +109,23 @@ def recording(path: str) -> bytes:
         return spread(file)
 
 
-def _pictures(found: Header, frames: Sequence[int]) -> Iterator[Array]:
-    """Yield frames with their own values, [H,W,1] or [H,W,3]."""
-    x, y, time = axes_of(found)
-    check_range(found.file.path, sorted(frames), 1 if time is None else found.sizes[time])
-    for section in sections(found, len(found.sizes) if time is None else time, frames):
-        yield np.moveaxis(section, (y, x), (0, 1)).reshape(found.sizes[y], found.sizes[x], -1)[..., :3]
+def _iter_frames(file_header: Header, frames: Sequence[int]) -> Iterator[Array]:
+    """Yield frames with their original values, [H,W,1] or [H,W,3]."""
+    x, y, time = axes_of(file_header)
+    check_range(file_header.file.path, sorted(frames), 1 if time is None else file_header.sizes[time])
+    for section in sections(file_header, len(file_header.sizes) if time is None else time, frames):
+        yield np.moveaxis(section, (y, x), (0, 1)).reshape(file_header.sizes[y], file_header.sizes[x], -1)[..., :3]
 
 
 def read(path: str, frames: Sequence[int]) -> Array:
     """Read the requested frames, in any order and with repeats, as uint8 [T,H,W,3]."""
-    found = header(path)
+    file_header = header(path)
     if is_segmentation(path):
         advice = for_commands("Give --data its folder, with the clip.", "Give the clip itself.")
         raise DataError(f"{for_commands(path, 'The file')} holds the masks of 3D Slicer, and is no clip. {advice}")
     images = np.empty((len(frames), *size(path), 3), np.uint8)
-    for image, picture in zip(images, _pictures(found, frames), strict=True):
-        image[:] = picture if found.dtype == np.uint8 else scale_to_bytes(picture, *_extremes(found))
+    for image, values in zip(images, _iter_frames(file_header, frames), strict=True):
+        image[:] = values if file_header.dtype == np.uint8 else scale_to_bytes(values, *_value_range(file_header))
     return images
 
 
@@ -131,19 +135,19 @@ def is_deep(path: str) -> bool:
 
 
 def read_values(path: str, frames: Sequence[int]) -> Array:
-    """Read frames with their own values, float [T,H,W,1] or [T,H,W,3]."""
-    return np.stack(list(_pictures(header(path), frames))).astype(float)
+    """Read frames with their original values, float [T,H,W,1] or [T,H,W,3]."""
+    return np.stack(list(_iter_frames(header(path), frames))).astype(float)
 
 
 def read_raw(path: str, frames: Sequence[int]) -> Array:
     """Read the requested frames of a label map as integers, [T,H,W] or [T,H,W,3]."""
-    values = require_integers(np.stack(list(_pictures(header(path), frames))), path)
+    values = require_integers(np.stack(list(_iter_frames(header(path), frames))), path)
     values = values if values.dtype == np.uint8 else values.astype(np.int64)
     return values[..., 0] if values.shape[-1] == 1 else values
 
 
 @functools.lru_cache(maxsize=1024)
-def _extremes(found: Header) -> tuple[float, float]:
+def _value_range(file_header: Header) -> tuple[float, float]:
     """The smallest and the largest number in a file. DataError: it shows nothing."""
-    path = found.file.path
-    return find_extremes(_pictures(found, range(probe(path).frames)), f"The {name_file('NRRD file', path)}")
+    path = file_header.file.path
+    return find_extremes(_iter_frames(file_header, range(probe(path).frames)), f"The {name_file('NRRD file', path)}")

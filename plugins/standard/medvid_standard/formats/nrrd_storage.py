@@ -28,14 +28,14 @@ _TO_LPS = {
     **dict.fromkeys(("right-anterior-superior", "ras"), (-1, -1, 1)),
     **dict.fromkeys(("left-anterior-superior", "las"), (1, -1, 1)),
 }
-_CHUNK = 2**16
-_BOOKMARKS = 32
-"""The number of places in a compressed file from which unpacking can start; each takes about 40 kB."""
+_CHUNK_BYTES = 2**16
+_NUM_SEEK_POINTS = 32
+"""The number of positions in a compressed file from which decompression can resume; each takes about 40 kB."""
 
 
 @dataclass(frozen=True, eq=False)
 class Header:
-    """What an NRRD file says about its values. The first axis is the one along which they are adjacent.
+    """The header of an NRRD file. The first axis varies fastest in memory.
 
     Attributes:
         file: its path and version.
@@ -77,75 +77,80 @@ def _is_direction(row: Any) -> bool:
 
 def header(path: str) -> Header:
     """Read a header. DataError: the file is missing, truncated or damaged, or keeps its values in another file."""
-    return _header(FileVersion.require(path, "NRRD file"))
+    return _cached_header(FileVersion.require(path, "NRRD file"))
 
 
 @functools.lru_cache(maxsize=1024)
-def _header(file: FileVersion) -> Header:
+def _cached_header(file: FileVersion) -> Header:
     from nrrd import reader
 
     path, size, _ = file
-    with report_damage("NRRD", path), open(path, "rb") as opened:
+    with report_damage("NRRD", path), open(path, "rb") as stream:
         # pynrrd drops all but ASCII from bytes, and Slicer writes names in UTF-8
-        fields = reader.read_header(line.decode(errors="replace") for line in iter(opened.readline, b""))
+        fields = reader.read_header(line.decode(errors="replace") for line in iter(stream.readline, b""))
         if "data file" in fields or "datafile" in fields:
             raise DataError(
                 f"The {name_file('NRRD file', path)} keeps its values in another file. Save it as one .nrrd file."
             )
         if missing := [name for name in _REQUIRED if name not in fields]:
             raise ValueError(f"its header lacks the field {missing[0]}")
-        sizes, dtype = tuple(map(int, fields["sizes"])), reader._determine_datatype(fields)
+        sizes = tuple(map(int, fields["sizes"]))
+        dtype = reader._determine_datatype(fields)
         directions = fields.get("space directions", [(1,)] * len(sizes))
         kinds = fields.get("kinds") or ["domain" if _is_direction(row) else "list" for row in directions]
         if not len(sizes) == len(kinds) == fields["dimension"] or min(sizes) < 1 or dtype.kind not in "iuf":
             raise ValueError("its header describes no array of numbers")
-        packing = {"raw": 1, "gzip": MOST_DEFLATED, "gz": MOST_DEFLATED}.get(fields["encoding"])
-        if packing is None or any(fields.get(name) for name in _SKIPS):
+        max_compression_ratio = {"raw": 1, "gzip": MOST_DEFLATED, "gz": MOST_DEFLATED}.get(fields["encoding"])
+        if max_compression_ratio is None or any(fields.get(name) for name in _SKIPS):
             raise DataError(
                 f"The {name_file('NRRD file', path)} has the encoding {fields['encoding']}, or skips bytes; only plain "
                 "raw and gzip are read. Open it in 3D Slicer and save it again."
             )
-        if (size - opened.tell()) * packing < math.prod(sizes) * dtype.itemsize:
+        if (size - stream.tell()) * max_compression_ratio < math.prod(sizes) * dtype.itemsize:
             raise ValueError("it ends before its values do")
-        named = tuple("domain" if kind in ("space", "???", "none") else kind.lower() for kind in kinds)
-        return Header(file, fields, sizes, named, dtype, opened.tell())
+        normalised_kinds = tuple("domain" if kind in ("space", "???", "none") else kind.lower() for kind in kinds)
+        return Header(file, fields, sizes, normalised_kinds, dtype, stream.tell())
 
 
-def sections(found: Header, axis: int, numbers: Iterable[int]) -> Iterator[Array]:
-    """Yield the values at some places along an axis, with the axes of the file; that axis has the length 1.
+def sections(file_header: Header, axis: int, indices: Iterable[int]) -> Iterator[Array]:
+    """Yield the slices at some indices along an axis. They keep the axes of the file, with that axis of length 1.
 
-    Memory holds one section, unless the file interleaves them: then it is unpacked as a whole.
+    Only one slice is in memory, unless the file interleaves them: then it is decompressed as a whole.
 
     Raises:
         DataError: the file is truncated or damaged.
     """
-    with report_damage("NRRD", found.file.path):
-        if math.prod(found.sizes[axis + 1 :]) > 1:
-            yield from (_whole(found).take([number], axis) for number in numbers)
+    with report_damage("NRRD", file_header.file.path):
+        if math.prod(file_header.sizes[axis + 1 :]) > 1:
+            yield from (_read_all(file_header).take([index], axis) for index in indices)
             return
-        shape = [1 if each == axis else size for each, size in enumerate(found.sizes)]
-        length = math.prod(shape) * found.dtype.itemsize
-        for number in numbers:
-            yield np.frombuffer(_read(found, number * length, length), found.dtype).reshape(shape, order="F")
+        shape = [1 if other_axis == axis else size for other_axis, size in enumerate(file_header.sizes)]
+        length = math.prod(shape) * file_header.dtype.itemsize
+        for index in indices:
+            yield np.frombuffer(_read_bytes(file_header, index * length, length), file_header.dtype).reshape(
+                shape, order="F"
+            )
 
 
 def release() -> None:
     """Forget the values that are held in memory."""
-    _whole.cache_clear()
-    _bookmarks.cache_clear()
+    _read_all.cache_clear()
+    _seek_points.cache_clear()
 
 
 @functools.lru_cache(maxsize=1)
-def _whole(found: Header) -> Array:
-    total = math.prod(found.sizes) * found.dtype.itemsize
-    if found.fields["encoding"] != "raw":
-        limits.check_bytes(f"What {found.file.path} unpacks to", total, limits.UNPACKED_BYTES, "Save it uncompressed.")
-    return np.frombuffer(_read(found, 0, total), found.dtype).reshape(found.sizes, order="F")
+def _read_all(file_header: Header) -> Array:
+    total = math.prod(file_header.sizes) * file_header.dtype.itemsize
+    if file_header.fields["encoding"] != "raw":
+        limits.check_bytes(
+            f"What {file_header.file.path} unpacks to", total, limits.UNPACKED_BYTES, "Save it uncompressed."
+        )
+    return np.frombuffer(_read_bytes(file_header, 0, total), file_header.dtype).reshape(file_header.sizes, order="F")
 
 
 @dataclass
 class _Cursor:
-    """A place in a gzip stream: in the file, in the unpacked values, and the state of the decompressor there."""
+    """A position in a gzip stream: the compressed and the decompressed offset, and the decompressor's state there."""
 
     packed: int
     unpacked: int
@@ -155,17 +160,17 @@ class _Cursor:
         return _Cursor(self.packed, self.unpacked, self.state.copy())
 
     def advance(self, file: BinaryIO, count: int) -> Iterator[bytes]:
-        """Yield the next bytes in pieces; fewer than ``count`` at the end of the stream."""
+        """Yield the next ``count`` bytes in chunks; fewer at the end of the stream."""
         end = self.unpacked + count
         while self.unpacked < end and not self.state.eof:
             file.seek(self.packed)
-            packed = file.read(_CHUNK)
-            piece = self.state.decompress(packed, min(end - self.unpacked, 16 * _CHUNK))
-            if not packed and not piece:
+            packed = file.read(_CHUNK_BYTES)
+            chunk = self.state.decompress(packed, min(end - self.unpacked, 16 * _CHUNK_BYTES))
+            if not packed and not chunk:
                 raise ValueError("it ends before its values do")
             self.packed += len(packed) - len(self.state.unconsumed_tail)
-            self.unpacked += len(piece)
-            yield piece
+            self.unpacked += len(chunk)
+            yield chunk
 
     def skip(self, file: BinaryIO, count: int) -> None:
         for _ in self.advance(file, count):
@@ -173,30 +178,33 @@ class _Cursor:
 
 
 @functools.lru_cache(maxsize=8)
-def _bookmarks(found: Header) -> list[_Cursor]:
-    """Check a compressed file to its checksum, and mark places on the way. The last mark is where reading stopped."""
-    total = math.prod(found.sizes) * found.dtype.itemsize
-    limits.check_bytes(f"What {found.file.path} unpacks to", total, limits.STREAMED_BYTES, "Save it uncompressed.")
-    cursor, marks = _Cursor(found.start, 0, zlib.decompressobj(zlib.MAX_WBITS | 16)), []
-    with open(found.file.path, "rb") as file:
+def _seek_points(file_header: Header) -> list[_Cursor]:
+    """Verify a compressed file's checksum, and record seek points. The last entry is where the latest read ended."""
+    total = math.prod(file_header.sizes) * file_header.dtype.itemsize
+    limits.check_bytes(
+        f"What {file_header.file.path} unpacks to", total, limits.STREAMED_BYTES, "Save it uncompressed."
+    )
+    cursor = _Cursor(file_header.start, 0, zlib.decompressobj(zlib.MAX_WBITS | 16))
+    marks = []
+    with open(file_header.file.path, "rb") as file:
         while cursor.unpacked <= total and not cursor.state.eof:
             marks.append(cursor.copy())
-            cursor.skip(file, max(16 * _CHUNK, total // _BOOKMARKS))
+            cursor.skip(file, max(16 * _CHUNK_BYTES, total // _NUM_SEEK_POINTS))
     if cursor.unpacked != total:
         raise ValueError("it holds another number of values than its header says")
     return [*marks, marks[0]]
 
 
-def _read(found: Header, offset: int, count: int) -> bytes:
-    with open(found.file.path, "rb") as file:
-        if found.fields["encoding"] == "raw":
-            file.seek(found.start + offset)
+def _read_bytes(file_header: Header, offset: int, count: int) -> bytes:
+    with open(file_header.file.path, "rb") as file:
+        if file_header.fields["encoding"] == "raw":
+            file.seek(file_header.start + offset)
             return file.read(count)
-        marks = _bookmarks(found)
-        cursor = max((mark for mark in marks if mark.unpacked <= offset), key=lambda mark: mark.unpacked).copy()
+        seek_points = _seek_points(file_header)
+        cursor = max((mark for mark in seek_points if mark.unpacked <= offset), key=lambda mark: mark.unpacked).copy()
         cursor.skip(file, offset - cursor.unpacked)
         stored = b"".join(cursor.advance(file, count))
-        marks[-1] = cursor
+        seek_points[-1] = cursor
         return stored
 
 
@@ -216,14 +224,15 @@ def write(
         spacing: mm per pixel (row, column).
         pairs: further keys and their values.
     """
-    colour = len(shape) == 4
+    has_colour = len(shape) == 4
+    directions = f"({float(spacing[1])},0,0) (0,{float(spacing[0])},0) (0,0,1)"
     fields = {
         "type": "unsigned char",
         "dimension": len(shape),
         "space": "left-posterior-superior",
         "sizes": " ".join(map(str, shape[::-1])),
-        "space directions": "none " * colour + f"({float(spacing[1])},0,0) (0,{float(spacing[0])},0) (0,0,1)",
-        "kinds": "RGB-color " * colour + "domain domain domain",
+        "space directions": f"none {directions}" if has_colour else directions,
+        "kinds": "RGB-color domain domain domain" if has_colour else "domain domain domain",
         "encoding": "gzip",
         "space origin": "(0,0,0)",
     }

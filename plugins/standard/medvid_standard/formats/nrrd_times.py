@@ -1,4 +1,4 @@
-"""When the frames of an NRRD file were taken.
+"""Read the frame rate and frame times of an NRRD file.
 
 | written by | fields |
 | --- | --- |
@@ -28,9 +28,9 @@ _SECONDS = {
     **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), 1e-3),
     **dict.fromkeys(("min", "minute", "minutes"), 60.0),
 }
-_FIRST_KNOWN_UNITS = ("s", "sec", "ms")
+_FINGERPRINTED_UNITS = ("s", "sec", "ms")
 _TICK_S = 1e-6
-_LONGEST_S = 1e9
+_MAX_DURATION_S = 1e9
 _BACKWARDS = (
     "the time stamps of its frames run backwards, as in joined recordings, so its times are unknown. Give the rate in "
     "a table's column fps"
@@ -42,16 +42,17 @@ def read_timing(header: Header, axis: int | None) -> Timing:
     """Return the rate and the times of the frames that lie along an axis."""
     if FPS in header.fields or axis is None:
         return Timing(_as_rate(_read_number(header, FPS)))
-    frames = [f"Seq_Frame{frame:04d}_" for frame in range(header.sizes[axis])]
-    statuses = (header.fields.get(frame + key, "OK") for frame in frames for key in ("ImageStatus", "Status"))
+    frame_prefixes = [f"Seq_Frame{frame:04d}_" for frame in range(header.sizes[axis])]
+    statuses = (header.fields.get(frame + key, "OK") for frame in frame_prefixes for key in ("ImageStatus", "Status"))
     notes = [_NO_IMAGE] if any(status.strip().upper() != "OK" for status in statuses) else []
-    unit = str([*header.fields.get("units", ()), *[""] * (axis + 1)][axis])
+    units = header.fields.get("units", ())
+    unit = str(units[axis]) if axis < len(units) else ""
     times_s = _read_axis(header, axis) * _SECONDS.get(unit.lower(), math.nan)
-    # Stored runs hash the rate that a header states, and only these have always given one.
-    stated_fps = _find_mean_rate(header, axis, unit) if unit in _FIRST_KNOWN_UNITS else None
+    # The header's rate enters the fingerprint of stored runs, where it exists only for these units.
+    stated_fps = _find_mean_rate(header, axis, unit) if unit in _FINGERPRINTED_UNITS else None
     for key in ("Timestamp", "UnfilteredTimestamp"):
         if not _varies(times_s):
-            times_s = np.array([_read_number(header, frame + key) for frame in frames])
+            times_s = np.array([_read_number(header, frame + key) for frame in frame_prefixes])
     if not _varies(times_s):
         return Timing(None, (), tuple(notes))
     is_known = np.isfinite(times_s)
@@ -59,8 +60,8 @@ def read_timing(header: Header, axis: int | None) -> Timing:
         return Timing(None, Stamps((), stated_fps), (*notes, _BACKWARDS))
     stamps = np.full(len(times_s), UNKNOWN)
     stamps[is_known] = ((times_s[is_known] - times_s[is_known][0]) / _TICK_S).round()
-    timed = timing(stamps.tolist(), _TICK_S, [stated_fps] if stated_fps else [], "nrrd")
-    return Timing(timed.fps, Stamps(timed.times_s, stated_fps), (*notes, *timed.notes))
+    result = timing(stamps.tolist(), _TICK_S, [stated_fps] if stated_fps else [], "nrrd")
+    return Timing(result.fps, Stamps(result.times_s, stated_fps), (*notes, *result.notes))
 
 
 def _read_number(header: Header, key: str) -> float:
@@ -93,6 +94,6 @@ def _as_rate(fps: float) -> float | None:
 
 
 def _varies(times_s: Floats) -> bool:
-    """Whether times tell frames apart. Converters write 0 for each frame."""
+    """Whether the times differ between frames, by a plausible amount. Converters write 0 for each frame."""
     known = times_s[np.isfinite(times_s)]
-    return len(known) > 1 and 0 < float(known.max()) - float(known.min()) < _LONGEST_S
+    return len(known) > 1 and 0 < float(known.max()) - float(known.min()) < _MAX_DURATION_S

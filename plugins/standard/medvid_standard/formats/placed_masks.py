@@ -1,7 +1,7 @@
 """Read masks that are not stored as their frames are: slices of a volume, pages of a TIFF file, and segments.
 
-`medvid_standard.datasets.masks.matching` decides which stored picture belongs to which frame. These readers follow its
-decision, which is in `Source.options`, and return class indices.
+`medvid_standard.datasets.masks.matching` decides which stored image belongs to which frame, and records that in
+`Source.options`. These readers follow that mapping, and return class indices.
 
 They raise a `DataError` if a file cannot be read, or holds a value that is no class or segment.
 """
@@ -26,22 +26,25 @@ from medvid_standard.formats.nrrd_segments import Placement, layers_at
 from medvid_standard.formats.nrrd_storage import header
 from medvid_standard.formats.planes import Turn
 
-SLICES, PAGES, SEGMENTS = (f"{__name__}:read_{name}" for name in ("slices", "pages", "segments"))
+SLICES = f"{__name__}:read_slices"
+PAGES = f"{__name__}:read_pages"
+SEGMENTS = f"{__name__}:read_segments"
 VOLUME = f"{__name__}:read_volume"
-NIFTI_FILES, DICOM_FILES = f"{__name__}:read_nifti_files", f"{__name__}:read_dicom_files"
+NIFTI_FILES = f"{__name__}:read_nifti_files"
+DICOM_FILES = f"{__name__}:read_dicom_files"
 """Readers of sources with a path for each frame, which is empty if the frame has no mask."""
 
 
 @dataclass(frozen=True)
 class Stack:
-    """Where the mask of each frame is stored.
+    """Reader options that locate each frame's mask in a stack of images.
 
     Attributes:
-        stored: what the raw values mean; it has no paths.
+        stored: a source without paths, which maps raw values to classes.
         size: height and width of the frames.
         places: for NIfTI and DICOM, the slice and the time of each frame's mask in its file.
         across: for NIfTI, the axis that counts slices.
-        turn: lays a slice on its frame.
+        turn: aligns a slice with its frame.
     """
 
     stored: Source
@@ -53,13 +56,13 @@ class Stack:
 
 @dataclass(frozen=True)
 class Volume(Stack):
-    """Masks in an NRRD file of one layer, and how it lies on the clip."""
+    """Reader options for masks in a single-layer NRRD file."""
 
     placement: Placement = field(kw_only=True)
 
 
 class Part(NamedTuple):
-    """A frame of a Segmentation: its file in `Source.paths`, its number from 0, and what lays it on a clip's frame."""
+    """A frame of a Segmentation: its file's index in `Source.paths`, its index there, and its alignment transform."""
 
     file: int
     layer: int
@@ -71,7 +74,7 @@ class Segments:
     """Masks in DICOM Segmentations.
 
     Attributes:
-        parts: what was drawn on each frame of the clip.
+        parts: the Segmentation frames that belong to each frame of the clip.
         size: height and width of the frames.
         classes: for each file, the number and the class of each segment.
     """
@@ -85,69 +88,76 @@ def read_slices(source: Source, frames: Sequence[int]) -> Array:
     """Read masks from a NIfTI volume, uint8 [T,H,W]."""
     stack: Stack = source.options
     raw = nifti.read_slices(source.paths[0], stack.across, [stack.places[frame] for frame in frames])
-    return _classes(source, frames, list(raw))
+    return _to_class_masks(source, frames, list(raw))
 
 
 def read_volume(source: Source, frames: Sequence[int]) -> Array:
     """Read masks from an NRRD file, uint8 [T,H,W]; what was cropped off is 0."""
     volume: Volume = source.options
-    stored = [frame for frame in frames if frame in volume.placement.frames]
-    found = dict(zip(stored, layers_at(header(source.paths[0]), volume.placement, stored), strict=True))
+    covered_frames = [frame for frame in frames if frame in volume.placement.frames]
+    layers_by_frame = dict(
+        zip(covered_frames, layers_at(header(source.paths[0]), volume.placement, covered_frames), strict=True)
+    )
     empty = np.zeros((1, *volume.size), np.uint8)
-    return _classes(source, frames, [found.get(frame, empty)[0].astype(np.int64) for frame in frames])
+    return _to_class_masks(source, frames, [layers_by_frame.get(frame, empty)[0].astype(np.int64) for frame in frames])
 
 
 def read_nifti_files(source: Source, frames: Sequence[int]) -> Array:
     """Read masks from a NIfTI file for each frame, uint8 [T,H,W]."""
     stack: Stack = source.options
     files = ((source.paths[frame], stack.places[frame]) for frame in frames)
-    return _classes(
-        source, frames, [nifti.read_slices(path, stack.across, [at])[0] if path else None for path, at in files]
+    return _to_class_masks(
+        source,
+        frames,
+        [nifti.read_slices(path, stack.across, [position])[0] if path else None for path, position in files],
     )
 
 
 def read_dicom_files(source: Source, frames: Sequence[int]) -> Array:
     """Read masks from a DICOM image for each frame, uint8 [T,H,W]."""
     files = ((source.paths[frame], source.options.places[frame][1]) for frame in frames)
-    return _classes(
-        source, frames, [grey_if_equal(dicom.read_raw(path, [at])[0]) if path else None for path, at in files]
+    return _to_class_masks(
+        source, frames, [grey_if_equal(dicom.read_raw(path, [index])[0]) if path else None for path, index in files]
     )
 
 
 def read_pages(source: Source, frames: Sequence[int]) -> Array:
     """Read masks from the pages of a TIFF file, uint8 [T,H,W]."""
-    path, raw = source.paths[0], []
-    with _tiff(path) as image:
+    path = source.paths[0]
+    raw = []
+    with _open_tiff(path) as image:
         for frame in frames:
             image.seek(frame)
             check_limits(f"The mask {path}", image.height, image.width)
             page = np.asarray(image.convert("RGB") if len(image.getbands()) > 1 else image)
             raw.append(grey_if_equal(require_integers(page, path)))
-    return _classes(source, frames, raw)
+    return _to_class_masks(source, frames, raw)
 
 
 def count_pages(path: str) -> int:
     """Return the number of pictures in an image file: 1 unless it is a TIFF stack."""
     if not path.lower().endswith((".tif", ".tiff")):
         return 1
-    with _tiff(path) as image:
+    with _open_tiff(path) as image:
         return int(getattr(image, "n_frames", 1))
 
 
 @contextlib.contextmanager
-def _tiff(path: str) -> Iterator[Image.Image]:
+def _open_tiff(path: str) -> Iterator[Image.Image]:
     with report_damage("TIFF", path), open(path, "rb") as file, Image.open(file) as image:
         yield image
 
 
-def _classes(source: Source, frames: Sequence[int], raw: Sequence[Array | None]) -> Array:
+def _to_class_masks(source: Source, frames: Sequence[int], raw: Sequence[Array | None]) -> Array:
     stack: Stack = source.options
     masks = np.full((len(frames), *stack.size), UNLABELLED, np.uint8)
-    for place, (frame, values) in enumerate(zip(frames, raw, strict=True)):
+    for index, (frame, values) in enumerate(zip(frames, raw, strict=True)):
         if values is None:
             continue
         name = source.paths[frame] if len(source.paths) > 1 else f"{source.paths[0]} (frame {frame})"
-        masks[place] = fit(stack.turn.of(to_classes(values, stack.stored, name)), stack.size, stack.stored, name, frame)
+        masks[index] = fit(
+            stack.turn.apply(to_classes(values, stack.stored, name)), stack.size, stack.stored, name, frame
+        )
     return masks
 
 
@@ -156,28 +166,36 @@ def read_segments(source: Source, frames: Sequence[int]) -> Array:
     masks = np.zeros((len(frames), *source.options.size), np.uint8)
     for mask, frame in zip(masks, frames, strict=True):
         areas = class_areas(source, frame)
-        for number in sorted(areas, key=lambda number: (number != UNLABELLED, -np.count_nonzero(areas[number]))):
-            mask[areas[number]] = number
+        for class_index in sorted(
+            areas, key=lambda class_index: (class_index != UNLABELLED, -np.count_nonzero(areas[class_index]))
+        ):
+            mask[areas[class_index]] = class_index
     return masks
 
 
 def class_areas(source: Source, frame: int, only: int | None = None) -> dict[int, Array]:
-    """Return where each class but the background was drawn on a frame, bool [H,W], in all files or ``only`` one."""
+    """Return the mask, bool [H,W], of each foreground class on a frame, from all files or ``only`` one."""
     segments: Segments = source.options
     areas: dict[int, Array] = {}
-    for file, layer, turn in (part for part in segments.parts[frame] if only in (None, part.file)):
-        path, classes = source.paths[file], dict(segments.classes[file])
-        found = dicom_seg.header(path)
+    for file, layer, turn in segments.parts[frame]:
+        if only is not None and file != only:
+            continue
+        path = source.paths[file]
+        classes = dict(segments.classes[file])
+        segmentation = dicom_seg.header(path)
         (pixels,) = dicom_seg.read_layers(path, [layer])
-        if segment := found.layers[layer].segment:
-            drawn = {segment: pixels > found.threshold}
+        if segment := segmentation.layers[layer].segment:
+            segment_masks = {segment: pixels > segmentation.threshold}
         else:
-            drawn = {value: pixels == value for value in np.unique(pixels).tolist() if value not in found.grounds}
-        for number, inside in drawn.items():
-            if number not in classes and number:
+            segment_masks = {
+                value: pixels == value for value in np.unique(pixels).tolist() if value not in segmentation.grounds
+            }
+        for segment_number, mask in segment_masks.items():
+            if segment_number not in classes and segment_number:
                 raise DataError(
-                    f"The DICOM Segmentation holds the value {number}, which is none of its segments. Export it again."
+                    f"The DICOM Segmentation holds the value {segment_number}, which is none of its segments. Export "
+                    "it again."
                 )
-            if known := classes.get(number):
-                areas[known] = areas.get(known, False) | resize_mask(turn.of(inside), segments.size)
+            if class_index := classes.get(segment_number):
+                areas[class_index] = areas.get(class_index, False) | resize_mask(turn.apply(mask), segments.size)
     return areas

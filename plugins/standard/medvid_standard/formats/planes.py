@@ -1,4 +1,4 @@
-"""Where pictures lie in the patient, and how a mask is turned to lie on its frame.
+"""Image planes in patient coordinates, and the flips, transposition and padding that align a mask with its frame.
 
 Positions are in mm in DICOM's axes (LPS): towards the patient's left, back and head.
 """
@@ -22,7 +22,7 @@ NEAR = 0.5
 
 @dataclass(frozen=True)
 class Plane:
-    """The place of a picture: the centre of its first pixel, and the steps to the next column and the next row."""
+    """An image plane: the centre of its first pixel, and the displacements to the next column and the next row."""
 
     origin: Vector
     right: Vector
@@ -36,12 +36,12 @@ class Plane:
         return np.linalg.inv(affine)
 
     def steps_of(self, other: Plane) -> Array:
-        """Return the matrix [3,3] from (column, row, 1) of another picture to what `to_pixels` gives."""
+        """Return the matrix [3,3] from (column, row, 1) of another image to what `to_pixels` gives."""
         steps: Array = self.to_pixels()[:3] @ np.array([[*other.right, 0], [*other.down, 0], [*other.origin, 1]]).T
         return steps
 
     def holds(self, other: Plane, size: tuple[int, int]) -> bool:
-        """Whether another picture, of this height and width, lies in this plane."""
+        """Whether another image, of this height and width, lies in this plane."""
         return distance(self.steps_of(other)[2], size) <= NEAR
 
 
@@ -49,7 +49,8 @@ def plane_of(position: Sequence[float], orientation: Sequence[float], spacing: S
     """Return the plane that ImagePositionPatient, ImageOrientationPatient and PixelSpacing give; None if invalid."""
     if (len(position), len(orientation), len(spacing)) != (3, 6, 2) or min(spacing) <= 0:
         return None
-    right, down = orientation[:3], orientation[3:]
+    right = orientation[:3]
+    down = orientation[3:]
     if math.hypot(*right) * math.hypot(*down) - abs(sum(a * b for a, b in zip(right, down, strict=True))) < 0.5:
         return None
     return Plane(tuple(position), tuple(a * spacing[1] for a in right), tuple(a * spacing[0] for a in down))
@@ -74,13 +75,13 @@ def describe_volume(affine: Array) -> list[Remark]:
 
 
 def distance(steps: Array, size: tuple[int, int]) -> float:
-    """Return how far a picture is from a plane at most, given the last row of `Plane.steps_of` and its size."""
+    """Return the largest distance of an image's corners from a plane, given the last row of `Plane.steps_of`."""
     return max(abs(float(steps @ (x, y, 1))) for x in (0, size[1] - 1) for y in (0, size[0] - 1))
 
 
 @dataclass(frozen=True)
 class Turn:
-    """What lays a mask on its frame, in this order.
+    """The transform that aligns a mask with its frame: transposition, flips and padding, in this order.
 
     Attributes:
         swapped: rows become columns.
@@ -94,8 +95,8 @@ class Turn:
     upside_down: bool = False
     margins: tuple[int, int, int, int] = (0, 0, 0, 0)
 
-    def of(self, masks: Array) -> Array:
-        """Return masks [...,H,W] as they lie on their frames; margins are 0."""
+    def apply(self, masks: Array) -> Array:
+        """Return masks [...,H,W] aligned with their frames; margins are padded with 0."""
         masks = masks.swapaxes(-1, -2) if self.swapped else masks
         masks = masks[..., :: -1 if self.upside_down else 1, :: -1 if self.mirrored else 1]
         if any(self.margins):
@@ -103,13 +104,15 @@ class Turn:
         return masks
 
     def size(self, size: tuple[int, int]) -> tuple[int, int]:
-        """Return what becomes of a mask's height and width."""
+        """Return the height and width of a mask after the transform."""
         height, width = size[::-1] if self.swapped else size
         return height + sum(self.margins[:2]), width + sum(self.margins[2:])
 
 
 def turn_between(steps: Array, mask: tuple[int, int], frame: tuple[int, int], *, exact: bool = False) -> Turn | None:
-    """Return how a mask lies on a frame: over all of it at any resolution, or on some of its pixels. Else None.
+    """Return the transform that aligns a mask with a frame; None if there is none.
+
+    The mask must cover the whole frame, at any resolution, or be a crop on the frame's pixel grid.
 
     Args:
         steps: [2,3], from (column, row, 1) of the mask to column and row of the frame.
@@ -119,22 +122,30 @@ def turn_between(steps: Array, mask: tuple[int, int], frame: tuple[int, int], *,
             been resized under a copied header: it keeps its size, which is then refused.
     """
     swapped = bool(abs(steps[0, 1]) > abs(steps[0, 0]))
-    own = (1, 0) if swapped else (0, 1)  # the axis of the mask that runs along each axis of the frame
-    lengths, wanted = mask[::-1], frame[::-1]
-    if max(abs(steps[axis, own[1 - axis]]) * lengths[own[1 - axis]] for axis in range(2)) >= 1:
+    mask_axes = (1, 0) if swapped else (0, 1)  # the axis of the mask that runs along each axis of the frame
+    mask_lengths = mask[::-1]
+    frame_lengths = frame[::-1]
+    shear_pixels = max(abs(steps[axis, mask_axes[1 - axis]]) * mask_lengths[mask_axes[1 - axis]] for axis in range(2))
+    if shear_pixels >= 1:
         return None
-    margins, covers, on_pixels, cornered = [], True, True, True
+    margins = []
+    covers_frame = True
+    is_on_grid = True
+    starts_in_corner = True
     for axis in range(2):
-        step, start, length = steps[axis, own[axis]], steps[axis, 2], lengths[own[axis]]
+        step = steps[axis, mask_axes[axis]]
+        start = steps[axis, 2]
+        length = mask_lengths[mask_axes[axis]]
         low, high = sorted(start + step * end for end in (-0.5, length - 0.5))
-        before, after = low + 0.5, wanted[axis] - 0.5 - high
-        covers &= max(abs(before), abs(after)) <= max(1.0, abs(step)) / 2 + 0.01
-        on_pixels &= abs(abs(step) - 1) * length < 0.25 and abs(before - round(before)) < 0.25
-        cornered &= round(before if step > 0 else after) == 0
+        before = low + 0.5
+        after = frame_lengths[axis] - 0.5 - high
+        covers_frame &= max(abs(before), abs(after)) <= max(1.0, abs(step)) / 2 + 0.01
+        is_on_grid &= abs(abs(step) - 1) * length < 0.25 and abs(before - round(before)) < 0.25
+        starts_in_corner &= round(before if step > 0 else after) == 0
         margins.append((round(before), round(after)))
-    mirrored, upside_down = (bool(steps[axis, own[axis]] < 0) for axis in range(2))
-    if covers or (on_pixels and cornered and not exact):
+    mirrored, upside_down = (bool(steps[axis, mask_axes[axis]] < 0) for axis in range(2))
+    if covers_frame or (is_on_grid and starts_in_corner and not exact):
         return Turn(swapped, mirrored, upside_down)
-    if on_pixels and min(*margins[0], *margins[1]) >= 0:
+    if is_on_grid and min(*margins[0], *margins[1]) >= 0:
         return Turn(swapped, mirrored, upside_down, (*margins[1], *margins[0]))
     return None

@@ -1,4 +1,4 @@
-"""What NIfTI, NRRD and DICOM record beyond 8-bit pictures: their own grey values, and directions in the patient.
+"""Read what NIfTI, NRRD and DICOM hold beyond 8-bit images: original grey values, and orientation in the patient.
 
 See `medvid.media.recorded.Recorded`. The functions raise a `DataError` if the file cannot be read.
 """
@@ -19,9 +19,9 @@ READERS = (*VOLUME_READERS, *series.DICOM_READERS)
 
 
 def has_deep_values(video: Case, ignore_windows: bool) -> bool:
-    """Whether a file holds other numbers than bytes, and leaves open which of them are black and white.
+    """Whether a file holds values of high bit depth, and does not define which of them are black and white.
 
-    The grey window of a DICOM file counts as saying so, except in MR, whose values have no absolute scale.
+    The grey window of a DICOM file defines that, except in MR, whose values have no absolute scale.
     """
     source = video.streams["video"]
     if source.reader in series.DICOM_READERS:
@@ -32,7 +32,7 @@ def has_deep_values(video: Case, ignore_windows: bool) -> bool:
 
 
 def read_values(source: Source, frames: Sequence[int]) -> Floats:
-    """Return the deep values of some frames, [T,H,W,1] or [T,H,W,3]."""
+    """Return the original, unwindowed values of some frames, [T,H,W,1] or [T,H,W,3]."""
     if source.reader == "nrrd":
         return nrrd.read_values(source.paths[0], frames)
     if source.reader in _NIFTI:
@@ -42,16 +42,20 @@ def read_values(source: Source, frames: Sequence[int]) -> Floats:
 
 
 def find_pose(video: Case) -> Pose | None:
-    """Return the pose that a file states, if any."""
-    source, steps, origin = video.streams["video"], None, None
+    """Return the orientation in the patient according to the file's header; None if it has none."""
+    source = video.streams["video"]
+    steps = None  # [2,3]: the displacement to the next column, and to the next row
+    origin = None
     if source.reader in _NIFTI and (affines := nifti.layout(source.paths[0]).affines):
-        steps, origin = affines[0][:3, :2].T, affines[0][:3, 3]
+        steps = affines[0][:3, :2].T
+        origin = affines[0][:3, 3]
     elif source.reader == "nrrd" and (header := nrrd_storage.header(source.paths[0])).affine is not None:
         axes = [header.spatial.index(axis) for axis in nrrd.axes_of(header)[:2]]
-        steps, origin = header.affine[:3, axes].T, header.affine[:3, 3]
+        steps = header.affine[:3, axes].T
+        origin = header.affine[:3, 3]
     elif source.reader in series.DICOM_READERS and video.modality != "US":
-        stated = series.frames_of(source)[0].orientation
-        steps = np.reshape(stated, (2, 3)) if len(stated) == 6 else None
+        cosines = series.frames_of(source)[0].orientation
+        steps = np.reshape(cosines, (2, 3)) if len(cosines) == 6 else None
     if steps is None or not np.linalg.norm(np.cross(*steps)) > 0:
         return None
     directions = steps / np.linalg.norm(steps, axis=1, keepdims=True)

@@ -1,8 +1,8 @@
-"""Cines made of chosen DICOM frames, as in cardiac MR: one file for each frame, or some frames of a file of many.
+"""Cines assembled from DICOM frames, as in cardiac MR: one file per frame, or some frames of a multi-frame file.
 
 A source with the reader `READER` has one path for each frame, in order of time. If its files hold several frames,
-``options`` gives the stored number of each, from 0. A file that is one cine just as it is stored has the reader
-``dicom``. For both, `frames_of` tells which stored frame each frame is, and where it lies.
+``options`` gives the index of each in its file. A file that is one cine in stored order has the reader ``dicom``.
+For both, `frames_of` returns the metadata of each frame.
 
 Reading raises a `DataError` if a file cannot be read, or differs in size from the others.
 """
@@ -25,7 +25,7 @@ from medvid_core.errors import DataError
 from medvid_standard.formats import cines, dicom
 from medvid_standard.formats.cines import Cine
 from medvid_standard.formats.dicom_frames import Frame
-from medvid_standard.formats.dicom_header import steps_timing
+from medvid_standard.formats.dicom_header import timing_from_intervals
 
 __all__ = ["READER", "frames_of", "is_dicom"]
 
@@ -52,14 +52,18 @@ def is_dicom(source: Source) -> bool:
 
 def frames_of(source: Source) -> tuple[Frame, ...]:
     """Return file, SOP instance, stored number and plane of each frame of a source with one of `DICOM_READERS`."""
-    return _chosen(source.paths, _stored(source)) if source.reader == READER else dicom.stored_frames(source.paths[0])
+    return (
+        _select_frames(source.paths, _stored_indices(source))
+        if source.reader == READER
+        else dicom.stored_frames(source.paths[0])
+    )
 
 
-def _stored(source: Source) -> Sequence[int]:
+def _stored_indices(source: Source) -> Sequence[int]:
     return source.options or (0,) * len(source.paths)
 
 
-def _chosen(paths: Sequence[str], stored: Sequence[int]) -> tuple[Frame, ...]:
+def _select_frames(paths: Sequence[str], stored: Sequence[int]) -> tuple[Frame, ...]:
     files = {path: dicom.stored_frames(path) for path in set(paths)}
     return tuple(files[path][number] for path, number in zip(paths, stored, strict=True))
 
@@ -69,29 +73,29 @@ def arrange(paths: Sequence[Path], together: bool = False) -> tuple[list[Cine], 
 
     Args:
         paths: the files.
-        together: label the cines of all files as parts of one whole. Otherwise a file that holds whole cines stands
-            alone, and only files with a frame, a volume or a part of a concatenation each are taken together.
+        together: pool the frames of all files, and label the cines jointly. Otherwise a file that holds complete cines
+            is arranged alone, and only files with one frame, one volume or part of a concatenation are pooled.
 
     Returns:
         The cines, with the frames that form none; and the files that have no `dicom.layout`, or cannot be read.
     """
-    found: list[Cine] = []
-    pooled: list[Frame] = []
-    others = []
+    file_cines: list[Cine] = []
+    pooled_frames: list[Frame] = []
+    other_paths = []
     for path in paths:
         try:
             frames = dicom.layout(str(path))
         except DataError:
             frames = ()
         if not frames:
-            others.append(path)
+            other_paths.append(path)
         elif together or len(frames) == 1 or frames[0].continued:
-            pooled += frames
-        elif own := _of_one_file(frames):
-            found += own
+            pooled_frames += frames
+        elif cines_in_file := _cines_of_file(frames):
+            file_cines += cines_in_file
         else:
-            pooled += frames
-    return [*found, *cines.arrange(pooled, _pixels)], others
+            pooled_frames += frames
+    return [*file_cines, *cines.arrange(pooled_frames, _hash_pixels)], other_paths
 
 
 def across_folders(frames: Sequence[Frame]) -> list[Cine]:
@@ -99,31 +103,35 @@ def across_folders(frames: Sequence[Frame]) -> list[Cine]:
 
     Of the copies of a frame, the first is kept.
     """
-    kept: dict[Hashable, Frame] = {}
+    unique_frames: dict[Hashable, Frame] = {}
     for frame in frames:
-        kept.setdefault(replace(frame, path=""), frame)
-    found = cines.arrange(kept.values(), _pixels)
+        unique_frames.setdefault(replace(frame, path=""), frame)
+    arranged = cines.arrange(unique_frames.values(), _hash_pixels)
     spanning = [
         cine
-        for cine in found
+        for cine in arranged
         if cine.fault != cines.VOLUME and len({Path(frame.path).parent for frame in cine.frames}) > 1
     ]
-    numbered = all(len({(each.series, each.number) for each in cine.frames}) == len(cine.frames) for cine in spanning)
-    return found if spanning and numbered and all(cine.timed and not cine.fault for cine in spanning) else []
+    has_unique_numbers = all(
+        len({(frame.series, frame.number) for frame in cine.frames}) == len(cine.frames) for cine in spanning
+    )
+    return (
+        arranged if spanning and has_unique_numbers and all(cine.timed and not cine.fault for cine in spanning) else []
+    )
 
 
-def _of_one_file(frames: tuple[Frame, ...]) -> list[Cine]:
+def _cines_of_file(frames: tuple[Frame, ...]) -> list[Cine]:
     """Return the cines of a file; none if it holds one frame of each slice, and no frame rate makes that a video."""
-    found = cines.arrange(frames, _pixels)
-    if any(cine.fault not in (cines.VOLUME, cines.SINGLE) for cine in found):
-        return found
+    arranged = cines.arrange(frames, _hash_pixels)
+    if any(cine.fault not in (cines.VOLUME, cines.SINGLE) for cine in arranged):
+        return arranged
     with suppress(DataError):
         if dicom.probe(frames[0].path).fps:  # such as a sweep with a tracked probe
-            return [Cine(frames, notes=(_MOVES,) if len(cines.planes(frames)) > 1 else ())]
+            return [Cine(frames, notes=(_MOVES,) if len(cines.group_by_plane(frames)) > 1 else ())]
     return []
 
 
-def _pixels(frame: Frame) -> Hashable:
+def _hash_pixels(frame: Frame) -> Hashable:
     try:
         return hash(dicom.read_raw(frame.path, [frame.stored]).tobytes())
     except DataError:
@@ -133,11 +141,13 @@ def _pixels(frame: Frame) -> Hashable:
 def probe(paths: Sequence[Path], stored: Sequence[int] = ()) -> CineInfo:
     """Return what the headers say about a cine, given the file of each frame in order, and its number in that file."""
     infos = [dicom.probe(path) for path in dict.fromkeys(map(str, paths))]
-    frames = _chosen(list(map(str, paths)), stored or (0,) * len(paths))
-    info = replace(infos[0], frames=len(frames), notes=tuple(dict.fromkeys(n for each in infos for n in each.notes)))
-    scales = [own for each in infos if (own := _list_scales(each))]
-    if not all(any(is_same_scale(scale, first) for first in scales[0]) for own in scales for scale in own):
-        return _drop_scale(refined(info, frames))  # the depth was changed while recording
+    frames = _select_frames(list(map(str, paths)), stored or (0,) * len(paths))
+    notes = dict.fromkeys(note for file_info in infos for note in file_info.notes)
+    info = replace(infos[0], frames=len(frames), notes=tuple(notes))
+    scales_by_file = [scales for scales in map(_list_scales, infos) if scales]
+    for scale in itertools.chain.from_iterable(scales_by_file):
+        if not any(is_same_scale(scale, first_scale) for first_scale in scales_by_file[0]):
+            return _drop_scale(refined(info, frames))  # the depth was changed while recording
     if len(infos) == 1 and len(frames) < infos[0].frames and info.times_s:  # they are those of all stored frames
         info = replace(info, fps=None, times_s=())
     return refined(info, frames)
@@ -153,14 +163,14 @@ def _drop_scale(info: CineInfo) -> CineInfo:
 
 
 def refined(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
-    """Add what the frames of a cine say about their times and their spacing to what its first header says."""
+    """Update the info from a cine's first header with the times and spacing of all its frames."""
     if len(frames) < 2:
         return info
-    timing = _timing(frames, info.fps)
+    timing = _timing_from_frames(frames, info.fps)
     fps, times_s = timing or (info.fps, info.times_s)
-    doubts = (_RATES,) if fps and info.fps and not _agree(fps, info.fps) else ()
+    warnings = (_RATES,) if fps and info.fps and not _rates_agree(fps, info.fps) else ()
     is_playback = info.has_playback_rate and not timing
-    info = replace(info, fps=fps, times_s=times_s, has_playback_rate=is_playback, notes=(*info.notes, *doubts))
+    info = replace(info, fps=fps, times_s=times_s, has_playback_rate=is_playback, notes=(*info.notes, *warnings))
     first = frames[0].spacing
     if not all(frame.spacing and min(frame.spacing) > 0 for frame in frames):
         return info
@@ -172,30 +182,34 @@ def refined(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
     return info
 
 
-def _timing(frames: Sequence[Frame], stated: float | None) -> tuple[float, tuple[float, ...]] | None:
-    """Return rate and times by the trigger, else by the clock; None if neither rises, or a ``stated`` rate counts."""
+def _timing_from_frames(frames: Sequence[Frame], header_fps: float | None) -> tuple[float, tuple[float, ...]] | None:
+    """Return rate and times from trigger times, else acquisition times; None if neither rises or the header's holds."""
     several_files = frames[0].path != frames[1].path
-    steps = _rising([frame.trigger_ms for frame in frames])
-    if stated and not several_files and (not steps or _agree(1000 / statistics.mean(steps), stated)):
+    intervals_ms = _positive_intervals([frame.trigger_ms for frame in frames])
+    if (
+        header_fps
+        and not several_files
+        and (not intervals_ms or _rates_agree(1000 / statistics.mean(intervals_ms), header_fps))
+    ):
         return None
-    if steps and several_files and not frames[0].stored:
-        return steps_timing(steps)  # stored runs have these very times in their fingerprint
-    if not steps and not stated:
-        steps = [1000 * step for step in _rising(cines.clock(frames))]
-    if not steps:
+    if intervals_ms and several_files and not frames[0].stored:
+        return timing_from_intervals(intervals_ms)  # stored runs have these very times in their fingerprint
+    if not intervals_ms and not header_fps:
+        intervals_ms = [1000 * step for step in _positive_intervals(cines.acquisition_times(frames))]
+    if not intervals_ms:
         return None
-    if max(steps) - min(steps) <= min(_ROUNDING_MS + 1e-6, 0.15 * statistics.mean(steps)):
-        return 1000 / statistics.mean(steps), Stamps((), stated)
-    fps, times_s = steps_timing(steps)
-    return fps, Stamps(times_s, stated)
+    if max(intervals_ms) - min(intervals_ms) <= min(_ROUNDING_MS + 1e-6, 0.15 * statistics.mean(intervals_ms)):
+        return 1000 / statistics.mean(intervals_ms), Stamps((), header_fps)
+    fps, times_s = timing_from_intervals(intervals_ms)
+    return fps, Stamps(times_s, header_fps)
 
 
-def _agree(fps: float, other: float) -> bool:
+def _rates_agree(fps: float, other: float) -> bool:
     return math.isclose(fps, other, rel_tol=0.1)
 
 
-def _rising(times: Sequence[float | None]) -> list[float]:
-    """The steps from each time to the next; empty if one is unknown, or if they do not all take time."""
+def _positive_intervals(times: Sequence[float | None]) -> list[float]:
+    """Return the intervals between consecutive times; empty if a time is unknown or an interval is not positive."""
     known = [time for time in times if time is not None]
     steps = [later - earlier for earlier, later in itertools.pairwise(known)]
     return steps if len(known) == len(times) and min(steps, default=0) > 0 else []
@@ -205,12 +219,15 @@ def read_series(source: Source, frames: Sequence[int]) -> Array:
     """Read the requested frames, uint8 [T,H,W,3]; the grey window of the first frame applies to all."""
     if not len(frames):
         return np.empty((0, 0, 0, 3), np.uint8)
-    wanted, stored = sorted(set(frames)), _stored(source)
-    check_range("a DICOM cine", wanted, len(source.paths))
-    window, images = dicom.window(source.paths, stored), dict[int, Array]()
-    for path, run in itertools.groupby(wanted, source.paths.__getitem__):
-        numbers = list(run)
-        images.update(zip(numbers, dicom.read_through(path, [stored[each] for each in numbers], window), strict=True))
+    stored = _stored_indices(source)
+    unique_frames = sorted(set(frames))
+    check_range("a DICOM cine", unique_frames, len(source.paths))
+    window = dicom.window(source.paths, stored)
+    images: dict[int, Array] = {}
+    for path, run in itertools.groupby(unique_frames, source.paths.__getitem__):
+        file_frames = list(run)
+        file_images = dicom.read_windowed(path, [stored[frame] for frame in file_frames], window)
+        images.update(zip(file_frames, file_images, strict=True))
     video = _stack([images[frame] for frame in frames])
     marks = None if source.as_recorded else dicom.marks(list(dict.fromkeys(source.paths)))
     return marks.black_out(video) if marks else video

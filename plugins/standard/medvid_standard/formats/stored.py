@@ -1,4 +1,4 @@
-"""Prepared streams on disk: each frame compressed without loss separately, so that a clip decodes only its own.
+"""File format of preprocessed streams. Each frame is compressed losslessly on its own, for random access.
 
 A file consists of the compressed frames one after another, an index (JSON: type, shape, scale, where each frame ends),
 the length of the index (8 bytes, little endian) and the mark ``medvid-1``. A frame [C,H,W] is stored as its differences
@@ -37,8 +37,8 @@ READER = f"{__name__}:read_stored"
 POINTS_READER = f"{__name__}:read_points"
 """The same for points, which are kept as a NumPy array."""
 
-_MARK = b"medvid-1"
-_KINDS = ("uint8", "int16")
+_MAGIC = b"medvid-1"
+_DTYPES = ("uint8", "int16")
 
 
 @dataclass(frozen=True)
@@ -61,37 +61,37 @@ def write(path: Path, frames: Iterable[Array]) -> int:
     Raises:
         DataError: there is no frame, they differ in shape or type, or a vector is too long or not finite.
     """
-    first: tuple[str, tuple[int, ...]] | None = None
+    first_format: tuple[str, tuple[int, ...]] | None = None
     starts = [0]
     with open(path, "wb") as file:
-        for number, frame in enumerate(frames):
-            whole = frame if frame.dtype == np.uint8 else _fixed_point(frame, path.stem, number)
-            first = first or (whole.dtype.name, whole.shape)
-            if (whole.dtype.name, whole.shape) != first or whole.ndim != 3:
+        for frame_index, frame in enumerate(frames):
+            integers = frame if frame.dtype == np.uint8 else _to_fixed_point(frame, path.stem, frame_index)
+            first_format = first_format or (integers.dtype.name, integers.shape)
+            if (integers.dtype.name, integers.shape) != first_format or integers.ndim != 3:
                 raise DataError(
-                    f"Frame {number} of the stream {path.stem} is {whole.dtype.name} {whole.shape}, the first "
-                    f"{first[0]} {first[1]}; all must be alike, [C,H,W]."
+                    f"Frame {frame_index} of the stream {path.stem} is {integers.dtype.name} {integers.shape}, the "
+                    f"first {first_format[0]} {first_format[1]}; all must be alike, [C,H,W]."
                 )
-            starts.append(starts[-1] + file.write(_pack(whole)))
-        if first is None:
+            starts.append(starts[-1] + file.write(_pack(integers)))
+        if first_format is None:
             raise DataError(f"The stream {path.stem} has no frame.")
         content = {
-            "dtype": first[0],
-            "shape": first[1],
-            "scale": STEP if first[0] == "int16" else 1.0,
+            "dtype": first_format[0],
+            "shape": first_format[1],
+            "scale": STEP if first_format[0] == "int16" else 1.0,
             "starts": starts,
         }
         index = json.dumps(content).encode()
-        file.write(index + len(index).to_bytes(8, "little") + _MARK)
+        file.write(index + len(index).to_bytes(8, "little") + _MAGIC)
     return len(starts) - 1
 
 
-def _fixed_point(vectors: Array, name: str, number: int) -> Array:
+def _to_fixed_point(vectors: Array, name: str, frame_index: int) -> Array:
     """Return vectors as int16 in steps of `STEP`."""
     steps = np.rint(np.asarray(vectors, np.float64) / STEP)
     if not np.isfinite(steps).all() or np.abs(steps).max(initial=0) > 32767:
         raise DataError(
-            f"Frame {number} of the stream {name} holds vectors that are not finite or longer than {LIMIT:.2f} "
+            f"Frame {frame_index} of the stream {name} holds vectors that are not finite or longer than {LIMIT:.2f} "
             "pixels, which cannot be the motion of a body in an image of usual size. Check the video at this "
             "frame."
         )
@@ -100,11 +100,11 @@ def _fixed_point(vectors: Array, name: str, number: int) -> Array:
 
 def _pack(frame: Array) -> bytes:
     """Compress one frame: neighbours are similar, so differences are small."""
-    rows = frame.copy()
-    rows[..., 1:, :] -= frame[..., :-1, :]
-    both = rows.copy()
-    both[..., 1:] -= rows[..., :-1]
-    return zlib.compress(both.astype(both.dtype.newbyteorder("<")).tobytes(), 6)
+    row_differences = frame.copy()
+    row_differences[..., 1:, :] -= frame[..., :-1, :]
+    differences = row_differences.copy()
+    differences[..., 1:] -= row_differences[..., :-1]
+    return zlib.compress(differences.astype(differences.dtype.newbyteorder("<")).tobytes(), 6)
 
 
 def _unpack(packed: bytes, index: _Index) -> Array:
@@ -128,13 +128,13 @@ def read_stored(source: Source, frames: Sequence[int]) -> Array:
     check_range(path, sorted(frames), len(index.starts) - 1)
     stored = np.empty((len(frames), *index.shape), index.dtype)
     with open(path, "rb") as file:
-        for place, frame in enumerate(frames):
+        for position, frame in enumerate(frames):
             file.seek(index.starts[frame])
             packed = file.read(index.starts[frame + 1] - index.starts[frame])
             try:
-                stored[place] = _unpack(packed, index)
+                stored[position] = _unpack(packed, index)
             except (zlib.error, ValueError) as error:
-                raise _damaged(path, f"frame {frame}: {error}") from error
+                raise _damaged_file_error(path, f"frame {frame}: {error}") from error
     if index.dtype == "int16":
         return stored.astype(np.float32) * np.float32(index.scale)
     return stored[:, 0] if index.shape[0] == 1 else np.ascontiguousarray(stored.transpose(0, 2, 3, 1))
@@ -161,10 +161,10 @@ def read_points(source: Source, frames: Sequence[int]) -> Array:
     try:
         points: Array = np.load(path, allow_pickle=False)[list(frames)]
     except FileNotFoundError as error:
-        raise _gone(path) from error
+        raise _missing_file_error(path) from error
     except (OSError, ValueError, EOFError, IndexError) as error:
         raise_if_unavailable(error, f"The prepared file {path}")
-        raise _damaged(path, str(error)) from error
+        raise _damaged_file_error(path, str(error)) from error
     return points
 
 
@@ -174,7 +174,7 @@ def _index_of(path: str) -> _Index:
     except OSError as error:
         if not isinstance(error, FileNotFoundError):
             raise_if_unavailable(error, f"The prepared file {path}")
-        raise _gone(path) from error
+        raise _missing_file_error(path) from error
 
 
 @functools.lru_cache(maxsize=4096)
@@ -185,25 +185,25 @@ def _read_index(version: FileVersion) -> _Index:
         file.seek(max(0, size - 16))
         end = file.read()
         length = int.from_bytes(end[:8], "little")
-        if len(end) < 16 or end[8:] != _MARK or length > size - 16:
-            raise _damaged(path, "it has no end")
+        if len(end) < 16 or end[8:] != _MAGIC or length > size - 16:
+            raise _damaged_file_error(path, "it has no end")
         file.seek(size - 16 - length)
         try:
             index = restored(_Index, parse_json(file.read(length)))
         except (ValueError, TypeError) as error:
-            raise _damaged(path, str(error)) from error
-    if index.dtype not in _KINDS:
-        raise _damaged(path, f"it holds {index.dtype}")
+            raise _damaged_file_error(path, str(error)) from error
+    if index.dtype not in _DTYPES:
+        raise _damaged_file_error(path, f"it holds {index.dtype}")
     if min(index.shape) < 1 or math.prod(index.shape) > MOST_DEFLATED * size:
-        raise _damaged(path, f"its frames have the shape {index.shape}")
+        raise _damaged_file_error(path, f"its frames have the shape {index.shape}")
     if sorted({0, *index.starts}) != list(index.starts) or index.starts[-1] > size:
-        raise _damaged(path, "its frames do not follow one another")
+        raise _damaged_file_error(path, "its frames do not follow one another")
     return index
 
 
-def _gone(path: str) -> DataError:
+def _missing_file_error(path: str) -> DataError:
     return UnavailableError(f"The prepared file {path} no longer exists. Start again: it will be recreated.")
 
 
-def _damaged(path: str, why: str) -> DataError:
-    return DataError(f"The prepared file {path} is damaged ({why}). Remove its folder: it will be recreated.")
+def _damaged_file_error(path: str, reason: str) -> DataError:
+    return DataError(f"The prepared file {path} is damaged ({reason}). Remove its folder: it will be recreated.")

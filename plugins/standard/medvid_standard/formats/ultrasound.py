@@ -1,4 +1,4 @@
-"""What a DICOM header says about the kind of picture and its scale: modality, view, mode and ultrasound regions."""
+"""Read modality, view, ultrasound mode, ultrasound regions and pixel spacing from a DICOM header."""
 
 import re
 from collections.abc import Iterator
@@ -19,14 +19,18 @@ SPECTRAL, M_MODE, RENDERING = Case.MODES
 
 SECTORS = (1,)
 STRIPS = (2, 3)
-"""Spatial formats of regions: pictures in two dimensions; M-mode and Doppler spectra."""
+"""Values of RegionSpatialFormat: 2D images (sectors); M-mode and Doppler spectra (strips)."""
 
 _M_MODE, _SPECTRAL = STRIPS
 _ULTRASOUND_CLASSES = ("3", "3.1", "6", "6.1", "6.2")
-_TISSUE, _COLOUR_FLOW, _CENTIMETRE = 1, 2, 3  # elements of a region, PS3.3 C.8.5.5
-_M_MODE_BITS, _SPECTRAL_BITS, _VOLUME_BITS = 0x22, 0x0C, 0x40  # ImageType, PS3.3 C.8.5.6.1.1
+_TISSUE = 1  # RegionDataType, PS3.3 C.8.5.5
+_COLOUR_FLOW = 2
+_CENTIMETRE = 3  # PhysicalUnitsXDirection and PhysicalUnitsYDirection
+_M_MODE_BITS = 0x22  # ImageType, PS3.3 C.8.5.6.1.1
+_SPECTRAL_BITS = 0x0C
+_VOLUME_BITS = 0x40
 _MODALITIES = ("CT", "ES", "GM", "IVOCT", "IVUS", "MR", "NM", "OCT", "OP", "OPT", "PT", "RF", "XA", "XC")
-_VIEWS = {each.code: each.name for each in TERMS if each.kind == "view"}
+_VIEWS = {entry.code: entry.name for entry in TERMS if entry.kind == "view"}
 _RESIZED = "as in a resized copy. Use the original"
 _CONTRADICTED = f"PixelSpacing contradicts the ultrasound regions, {_RESIZED}"
 _DEFAULT = "a PixelSpacing of exactly 1 mm is what converters write by default. Use the original"
@@ -37,30 +41,30 @@ _REST_CODES = ("128975004", "307153007", "128974000", "P5-01201", "P5-01202")
 _REST_NAMES = re.compile(r"rest(ing)?|base(line)?|pre.?(exercise|stress)", re.IGNORECASE)
 
 
-def declared(dataset: Dataset) -> dict[str, Any]:
+def read_calibration(dataset: Dataset) -> dict[str, Any]:
     """Return ``spacing``, ``regions``, ``modality``, ``shows`` and ``notes`` of a `CineInfo`.
 
     Ultrasound regions set the scale (PS3.3 C.8.5.5); without them, `PixelSpacing` does. There is one ``spacing`` only
     if all regions that have a scale agree. A `PixelSpacing` of 1 in ultrasound is what converters write by default.
     """
     shows = (mode(dataset) if is_ultrasound(dataset) else "") or view_of(dataset)
-    found: dict[str, Any] = {"spacing": None, "modality": modality(dataset), "shows": shows}
+    fields: dict[str, Any] = {"spacing": None, "modality": modality(dataset), "shows": shows}
     values = numbers(element(dataset, "PixelSpacing", "PixelMeasuresSequence"))
-    stated = (values[0], values[1]) if len(values) == 2 and min(values) > 0 else None
+    pixel_spacing = (values[0], values[1]) if len(values) == 2 and min(values) > 0 else None
     if not dataset.get("SequenceOfUltrasoundRegions"):
-        is_default = stated == (1, 1) and is_ultrasound(dataset)
-        return found | (_leave_unscaled(_DEFAULT) if is_default else {"spacing": stated})
-    if (parts := regions(dataset)) is None:
-        return found | _leave_unscaled(_MISFIT)
-    scales = [part[4:] for part in parts if part[4]]
+        is_default = pixel_spacing == (1, 1) and is_ultrasound(dataset)
+        return fields | (_unknown_spacing_fields(_DEFAULT) if is_default else {"spacing": pixel_spacing})
+    if (image_regions := regions(dataset)) is None:
+        return fields | _unknown_spacing_fields(_MISFIT)
+    scales = [region[4:] for region in image_regions if region[4]]
     if not scales:
-        return found
-    if stated and stated != (1, 1) and not any(is_same_scale(stated, scale) for scale in scales):
-        return found | _leave_unscaled(_CONTRADICTED)
+        return fields
+    if pixel_spacing and pixel_spacing != (1, 1) and not any(is_same_scale(pixel_spacing, scale) for scale in scales):
+        return fields | _unknown_spacing_fields(_CONTRADICTED)
     if not all(is_same_scale(scales[0], scale) for scale in scales):
-        return found | {"regions": parts}
-    whole = len(parts) == 1 and parts[0][:4] == (0, 0, dataset.Rows, dataset.Columns)
-    return found | {"spacing": scales[0], "regions": () if whole else parts}
+        return fields | {"regions": image_regions}
+    is_whole_image = len(image_regions) == 1 and image_regions[0][:4] == (0, 0, dataset.Rows, dataset.Columns)
+    return fields | {"spacing": scales[0], "regions": () if is_whole_image else image_regions}
 
 
 def regions(dataset: Dataset) -> tuple[Region, ...] | None:
@@ -68,14 +72,14 @@ def regions(dataset: Dataset) -> tuple[Region, ...] | None:
 
     None means that one extends beyond the picture: the picture was cropped or resized later, so no region is valid.
     """
-    found = []
+    image_regions = []
     for region, (top, left, bottom, right) in _list_corners(dataset, (*SECTORS, *STRIPS)):
         if bottom > dataset.Rows or right > dataset.Columns:
             return None
-        scale = _scale(region)
+        scale = _region_spacing(region)
         if top < bottom and left < right and scale:
-            found.append((top, left, min(bottom + 1, dataset.Rows), min(right + 1, dataset.Columns), *scale))
-    return tuple(sorted(found, key=lambda each: (each[0] - each[2]) * (each[3] - each[1])))
+            image_regions.append((top, left, min(bottom + 1, dataset.Rows), min(right + 1, dataset.Columns), *scale))
+    return tuple(sorted(image_regions, key=lambda box: (box[0] - box[2]) * (box[3] - box[1])))
 
 
 def region_boxes(dataset: Dataset, formats: tuple[int, ...]) -> list[Box]:
@@ -97,7 +101,7 @@ def _list_corners(dataset: Dataset, formats: tuple[int, ...]) -> Iterator[tuple[
             yield region, [int(corner) for corner in corners]
 
 
-def _scale(region: Dataset) -> tuple[float, float] | None:
+def _region_spacing(region: Dataset) -> tuple[float, float] | None:
     """Return mm per pixel (row, column); zeros for a strip; None for a grey bar, an overlay and the like."""
     if region.get("RegionSpatialFormat") in STRIPS:
         return 0.0, 0.0
@@ -109,15 +113,15 @@ def _scale(region: Dataset) -> tuple[float, float] | None:
 
 
 def modality(dataset: Dataset) -> str:
-    """Return DICOM's code, such as ``US`` or ``MR``; empty for one that says nothing, such as ``OT``."""
-    stated = text(dataset, "Modality")
-    if stated == "US" or stated in _MODALITIES:
-        return stated
+    """Return the Modality code, such as ``US`` or ``MR``; empty for an uninformative one, such as ``OT``."""
+    code = text(dataset, "Modality")
+    if code == "US" or code in _MODALITIES:
+        return code
     return "US" if storage_class(dataset) in _ULTRASOUND_CLASSES else ""  # converters give these to any video
 
 
 def is_ultrasound(dataset: Dataset) -> bool:
-    """Whether the modality says so or, if that is vague, the SOP class."""
+    """Whether the modality is ultrasound or, if the modality is uninformative, the SOP class is."""
     return modality(dataset) in ("US", "IVUS")
 
 
@@ -131,13 +135,13 @@ def mode(dataset: Dataset) -> str:
         (bits & _SPECTRAL_BITS, SPECTRAL),
         (bits & _VOLUME_BITS, RENDERING),
     )
-    return next((name for found, name in tests if found), "")
+    return next((name for applies, name in tests if applies), "")
 
 
 def mode_bits(dataset: Dataset) -> int:
     """Return the fourth value of `ImageType`, which has a bit for each ultrasound mode; 0 without one."""
-    written = dataset.get("ImageType") or ""
-    value = "" if isinstance(written, str) or len(written) < 4 else written[3]
+    image_type = dataset.get("ImageType") or ""
+    value = "" if isinstance(image_type, str) or len(image_type) < 4 else image_type[3]
     return int(value, 16) if re.fullmatch("[0-9A-Fa-f]{1,4}", value) else 0
 
 
@@ -156,8 +160,8 @@ def code_of(item: Dataset, keyword: str) -> str:
 def view_of(item: Dataset, keyword: str = "ViewCodeSequence") -> str:
     """Return the view by its code or name; empty if the vocabulary lacks it, since free text may hold anything."""
     name = str(item.get("ViewName") or "")
-    named = None if name.isdecimal() else term(name, "view")
-    return _VIEWS.get(code_of(item, keyword), named.name if named else "")
+    view_term = None if name.isdecimal() else term(name, "view")
+    return _VIEWS.get(code_of(item, keyword), view_term.name if view_term else "")
 
 
 def is_rest(code: str) -> bool:
@@ -166,8 +170,9 @@ def is_rest(code: str) -> bool:
 
 
 def stage_of(dataset: Dataset) -> tuple[str, bool]:
-    """Return what tells the stage of a protocol from the others (empty without stages), and whether it is rest."""
-    code, name = code_of(dataset, "StageCodeSequence"), str(dataset.get("StageName") or "").strip()
+    """Return an identifier of the stress echo stage (empty if there are no stages), and whether that stage is rest."""
+    code = code_of(dataset, "StageCodeSequence")
+    name = str(dataset.get("StageName") or "").strip()
     number = numbers(dataset.get("StageNumber"))
     stage = f"{code}{name}{number or ''}"
     if code:
@@ -177,6 +182,6 @@ def stage_of(dataset: Dataset) -> tuple[str, bool]:
     return stage, number[0] <= 1 if number else not name
 
 
-def _leave_unscaled(reason: str) -> dict[str, Any]:
+def _unknown_spacing_fields(reason: str) -> dict[str, Any]:
     alternative = for_commands(", or give spacing_mm in a manifest")
     return {"notes": (Remark("doubt", f"the pixel size is unknown: {reason}{alternative}", code=CineInfo.UNSCALED),)}

@@ -1,7 +1,8 @@
-"""The reader of tables that people save or type: CSV, TSV, text and Excel workbooks.
+"""A tolerant reader of hand-made tables: CSV, TSV, text and Excel workbooks.
 
-`open_table` finds the header and returns the rows with their numbers. A `TableColumn` reads cells as numbers, dates,
-times or names, with the whole column as evidence. What is ambiguous is refused; what is left out is noted::
+`open_table` finds the header and returns the rows with their row numbers. A `TableColumn` parses cells as numbers,
+dates, times or names, using the whole column to resolve ambiguity. What remains ambiguous raises an error; what is
+skipped is recorded in ``notes``::
 
     table = open_table(path, {"frame": ("frame number",), "x": ()}, optional=("label",))
     x = table.column("x").numbers()  # row number → value, without the unknown ones

@@ -1,4 +1,4 @@
-"""The cells of one column as numbers, dates, times or names. The whole column is the evidence for each cell."""
+"""Parse the cells of a column as numbers, dates, times or names. Ambiguous cells are resolved by the other cells."""
 
 import datetime
 import re
@@ -13,15 +13,15 @@ from medvid.cohort.notes import reword
 from medvid.measuring.names import id_key, is_gap, plain
 from medvid_core.errors import DataError, few
 from medvid_core.remarks import Note
-from medvid_standard.tables.classes import doubtful
+from medvid_standard.tables.classes import warn_of_suspicious_classes
 from medvid_standard.tables.dates import clock_seconds, readings
-from medvid_standard.tables.numbers import Written, factor, parse, strip_decimal_zeros, unit_named, why_not
+from medvid_standard.tables.numbers import ParsedNumber, factor, normalise_unit, parse, strip_decimal_zeros, why_not
 from medvid_standard.tables.spellings import is_placeholder, listed, loose_key, spellings
 
 SHOWN = 60
-"""Characters of a cell that a message shows."""
+"""How much of a cell a message quotes."""
 
-_ROUNDED = re.compile(r"\d(?:[.,]\d+)?[Ee]\+\d\d")
+_SCIENTIFIC_NOTATION = re.compile(r"\d(?:[.,]\d+)?[Ee]\+\d\d")
 
 _UNIT = re.compile(r"(.+?)(?:[(\[]([^()\[\]]{1,12})[)\]]|(%))")
 
@@ -29,10 +29,13 @@ _UNIT = re.compile(r"(.+?)(?:[(\[]([^()\[\]]{1,12})[)\]]|(%))")
 def rows_named(numbers: Iterable[int]) -> str:
     """Return ``row 3`` or ``rows 3, 5, …``."""
     names = [str(number) for number in sorted(set(numbers))]
-    return f"row {names[0]}" if len(names) == 1 else f"rows {few(names)}" + f" ({len(names)} in all)" * (len(names) > 5)
+    if len(names) == 1:
+        return f"row {names[0]}"
+    total = f" ({len(names)} in all)" if len(names) > 5 else ""
+    return f"rows {few(names)}{total}"
 
 
-def _is_no_id(text: str) -> bool:
+def _is_placeholder_id(text: str) -> bool:
     return (len(text) > 2 and is_placeholder(text)) or text.lower() == "same"
 
 
@@ -42,10 +45,10 @@ class TableColumn:
 
     Attributes:
         table: the file.
-        name: the column, as messages call it.
-        texts: row number → cell; empty cells are left out.
-        notes: the list to which remarks are added.
-        decimal: returns the decimal mark that the whole table shows, if any.
+        name: the column's name in messages.
+        texts: row number → cell; empty cells are omitted.
+        notes: the list to which warnings are added.
+        decimal: returns the decimal mark that the whole table uses; empty if unknown.
     """
 
     table: Path
@@ -55,21 +58,21 @@ class TableColumn:
     decimal: Callable[[], str] = str
 
     def where(self, row: int) -> str:
-        """Return file, row and column, with which an error begins."""
+        """Return file, row and column, as the prefix of an error message."""
         return f"{self.table}, row {row}, column {self.name}"
 
     def note(self, text: Note) -> None:
-        """Add a remark on this column, unless it has been made."""
+        """Add a warning about this column, unless it is already there."""
         if (note := reword(text, f"{self.table.name}, column {self.name}: {text}")) not in self.notes:
             self.notes.append(note)
 
     def known(self, is_unknown: Callable[[str], bool] = is_placeholder) -> dict[int, str]:
-        """Return the cells without placeholders such as ``?``, which are noted."""
-        gaps = {text for text in set(self.texts.values()) if is_unknown(text)}
-        if gaps:
-            rows = rows_named(row for row, text in self.texts.items() if text in gaps)
-            self.note(f"{listed(sorted(gaps))} in {rows} taken for unknown")
-        return {row: text for row, text in self.texts.items() if text not in gaps}
+        """Return the cells that are not placeholders such as ``?``; the placeholders get a note."""
+        placeholders = {text for text in set(self.texts.values()) if is_unknown(text)}
+        if placeholders:
+            rows = rows_named(row for row, text in self.texts.items() if text in placeholders)
+            self.note(f"{listed(sorted(placeholders))} in {rows} taken for unknown")
+        return {row: text for row, text in self.texts.items() if text not in placeholders}
 
     def numbers(self, unit: str = "") -> dict[int, float]:
         """Read numbers.
@@ -83,22 +86,23 @@ class TableColumn:
         """
         texts = self.known(lambda text: is_placeholder(text) or text.lower() == "none")
         parsed = {text: parse(text) for text in set(texts.values())}
-        written: dict[int, Written] = {}
+        numbers: dict[int, ParsedNumber] = {}
         for row, text in texts.items():
             if (number := parsed[text]) is None:
                 raise DataError(f"{self.where(row)}: {text[:SHOWN]!r} is not a number. {why_not(text)}")
-            written[row] = number
-        return self._converted(written, self._values(written), unit_named(unit) or unit)
+            numbers[row] = number
+        return self._convert_units(numbers, self._resolve_separators(numbers), normalise_unit(unit) or unit)
 
-    def _values(self, written: Mapping[int, Written]) -> dict[int, float]:
-        """Decide whether the mark in ``1,234`` or ``1.234`` is the decimal one."""
-        values = {row: number.value for row, number in written.items()}
-        if not (unsure := {row: number.mark for row, number in written.items() if number.unsure}):
+    def _resolve_separators(self, numbers: Mapping[int, ParsedNumber]) -> dict[int, float]:
+        """Return the values, after deciding whether ``1,234`` or ``1.234`` has a decimal or a thousands separator."""
+        values = {row: number.value for row, number in numbers.items()}
+        ambiguous_marks = {row: number.mark for row, number in numbers.items() if number.unsure}
+        if not ambiguous_marks:
             return values
-        marks = {number.mark for number in written.values() if number.mark and not number.unsure}
+        marks = {number.mark for number in numbers.values() if number.mark and not number.unsure}
         marks = marks or set(self.decimal())
-        groupings = {number.grouping for number in written.values()}
-        for row, mark in unsure.items():
+        groupings = {number.grouping for number in numbers.values()}
+        for row, mark in ambiguous_marks.items():
             if mark in groupings and mark not in marks:
                 values[row] = float(round(values[row] * 1000))
             elif marks != {mark} and (mark == "," or "," in marks):
@@ -109,34 +113,40 @@ class TableColumn:
                 )
         return values
 
-    def _converted(self, written: Mapping[int, Written], values: dict[int, float], wanted: str) -> dict[int, float]:
-        stated = {number.unit: row for row, number in reversed(list(written.items())) if number.unit}
-        header = split_header(self.name)[1]
-        wanted = wanted or header
-        if not wanted and len(stated) > 1:
-            first, second = sorted(stated.values())[:2]
+    def _convert_units(
+        self, numbers: Mapping[int, ParsedNumber], values: dict[int, float], target_unit: str
+    ) -> dict[int, float]:
+        """Convert the values to one unit; by default, to that of the header."""
+        first_row_by_unit = {number.unit: row for row, number in reversed(list(numbers.items())) if number.unit}
+        header_unit = split_header(self.name)[1]
+        target_unit = target_unit or header_unit
+        if not target_unit and len(first_row_by_unit) > 1:
+            first, second = sorted(first_row_by_unit.values())[:2]
             raise DataError(
                 f"{self.where(second)}: {self.texts[second]!r} has another unit than {self.texts[first]!r} in row "
                 f"{first}. Use one unit in the whole column."
             )
-        bare = [row for row, number in written.items() if not number.unit and 0 < number.value < 1]
-        if bare and "%" in stated and max(values[row] for row in written if written[row].unit) > 1:
+        fraction_rows = [row for row, number in numbers.items() if not number.unit and 0 < number.value < 1]
+        if fraction_rows and "%" in first_row_by_unit and max(values[row] for row in numbers if numbers[row].unit) > 1:
             raise DataError(
-                f"{self.where(bare[0])}: {self.texts[bare[0]]!r} may be a fraction, while row {stated['%']} has "
-                f"{self.texts[stated['%']]!r}. Use one unit in the whole column."
+                f"{self.where(fraction_rows[0])}: {self.texts[fraction_rows[0]]!r} may be a fraction, while row "
+                f"{first_row_by_unit['%']} has {self.texts[first_row_by_unit['%']]!r}. "
+                "Use one unit in the whole column."
             )
-        if not wanted:
+        if not target_unit:
             return values
-        for row, number in written.items():
-            unit = number.unit or header or wanted
-            if not number.unit and not header and set(stated) - {wanted}:
-                other = next(row for unit, row in stated.items() if unit != wanted)
+        for row, number in numbers.items():
+            unit = number.unit or header_unit or target_unit
+            if not number.unit and not header_unit and set(first_row_by_unit) - {target_unit}:
+                other_row = next(row for unit, row in first_row_by_unit.items() if unit != target_unit)
                 raise DataError(
-                    f"{self.where(row)}: {self.texts[row]!r} has no unit, unlike {self.texts[other]!r} in row {other}. "
-                    f"Write all in {wanted}."
+                    f"{self.where(row)}: {self.texts[row]!r} has no unit, unlike {self.texts[other_row]!r} in row "
+                    f"{other_row}. Write all in {target_unit}."
                 )
-            if (scale := factor(unit, wanted)) is None:
-                raise DataError(f"{self.where(row)}: the unit of {self.texts[row]!r} is {unit}. Write it in {wanted}.")
+            if (scale := factor(unit, target_unit)) is None:
+                raise DataError(
+                    f"{self.where(row)}: the unit of {self.texts[row]!r} is {unit}. Write it in {target_unit}."
+                )
             if scale != 1:
                 values[row] = float(f"{values[row] * scale:.12g}")
         return values
@@ -148,82 +158,97 @@ class TableColumn:
             DataError: a cell is neither.
         """
         clocks = {row: time for row, text in self.texts.items() if (time := clock_seconds(text)) is not None}
-        others = {row: text for row, text in self.texts.items() if row not in clocks}
-        found = clocks | TableColumn(self.table, self.name, others, self.notes, self.decimal).numbers("s")
-        return dict(sorted(found.items()))
+        other_texts = {row: text for row, text in self.texts.items() if row not in clocks}
+        seconds = clocks | TableColumn(self.table, self.name, other_texts, self.notes, self.decimal).numbers("s")
+        return dict(sorted(seconds.items()))
 
     def dates(self) -> dict[int, datetime.datetime]:
         """Read dates, with or without a time of day; only one in ISO form can have a time zone.
 
-        ``03/04/2021`` is read in the order that other cells prove; ``03.04.2021`` has the day first unless they prove
-        the opposite. Errors do not show the cell, since a date may identify a patient.
+        ``03/04/2021`` is read in the day-month order that unambiguous cells establish; ``03.04.2021`` has the day first
+        unless they establish the opposite. Errors do not quote the cell, since a date may identify a patient.
 
         Raises:
             DataError: a cell is no date, or the order of day and month is unknown.
         """
         texts = self.known()
-        meanings = {text: readings(text) for text in set(texts.values())}
-        proven = {order for each in meanings.values() if len(each) == 1 for order in each} - {""}
-        found = {}
+        readings_by_text = {text: readings(text) for text in set(texts.values())}
+        proven_orders = {order for dates in readings_by_text.values() if len(dates) == 1 for order in dates} - {""}
+        date_by_row = {}
         for row, text in texts.items():
-            meant = meanings[text]
-            orders = proven or ({"dmy"} if re.match(r"\d+\. ?\d+\.", text) else set(meant))
-            options = set(meant.values()) if len(meant) == 1 else {meant[order] for order in orders if order in meant}
-            if len(options) != 1:
-                why = "day and month could be in either order" if options else "it is no day of the calendar"
-                why = "it may be a spreadsheet's count of days" if re.fullmatch(r"\d{5}([.,]\d+)?", text) else why
+            date_by_order = readings_by_text[text]
+            if len(date_by_order) == 1:
+                candidates = set(date_by_order.values())
+            else:
+                is_dotted = re.match(r"\d+\. ?\d+\.", text)
+                orders = proven_orders or ({"dmy"} if is_dotted else set(date_by_order))
+                candidates = {date_by_order[order] for order in orders if order in date_by_order}
+            if len(candidates) != 1:
+                if re.fullmatch(r"\d{5}([.,]\d+)?", text):
+                    reason = "it may be a spreadsheet's count of days"
+                elif candidates:
+                    reason = "day and month could be in either order"
+                else:
+                    reason = "it is no day of the calendar"
                 raise DataError(
-                    f"{self.where(row)}: the date is ambiguous or invalid ({why}). Write it as year-month-day: "
+                    f"{self.where(row)}: the date is ambiguous or invalid ({reason}). Write it as year-month-day: "
                     "2020-12-31."
                 )
-            (found[row],) = options
-        return found
+            (date_by_row[row],) = candidates
+        return date_by_row
 
     def unified(self, configured: Sequence[str] = (), setting: str = "", texts: Sequence[str] = ()) -> dict[str, str]:
-        """Return the usual spelling of each text: the configured one, else the commonest. Differences are noted.
+        """Map each text to its canonical spelling: the configured one, else the commonest. Merges get a note.
 
         Args:
-            configured: names that stay apart, however alike they are.
+            configured: names that stay distinct, however similar they are.
             setting: the setting that configures them, for the notes.
             texts: the names in the cells, if a cell may hold several.
         """
         texts = texts or list(self.texts.values())
-        given, meant = set(configured), {text: text for text in texts}
+        configured_names = set(configured)
+        canonical = {text: text for text in texts}
         remedy = f"; if they are classes of their own, list all in dataset.{setting}" if setting else ""
-        for group in spellings([*texts, *given]):
-            named, written = [text for text in group if text in given], [text for text in group if text in meant]
-            if len(named) < 2:
-                meant |= dict.fromkeys(written, name := (named or group)[0])
-                if len(written) > 1:
-                    self.note(f"{listed(written)} are taken for one, {name!r}{remedy}")
-        return meant
+        for group in spellings([*texts, *configured_names]):
+            configured_spellings = [text for text in group if text in configured_names]
+            if len(configured_spellings) > 1:
+                continue
+            used_spellings = [text for text in group if text in canonical]
+            name = (configured_spellings or group)[0]
+            canonical |= dict.fromkeys(used_spellings, name)
+            if len(used_spellings) > 1:
+                self.note(f"{listed(used_spellings)} are taken for one, {name!r}{remedy}")
+        return canonical
 
     def classes(self, configured: Sequence[str] = (), setting: str = "", texts: Sequence[str] = ()) -> dict[str, str]:
-        """Return the name of the class that each text stands for; an empty one for a sign such as ``?``.
+        """Map each text to the name of its class; to an empty name for a placeholder such as ``?``.
 
-        Spellings are `unified`. ``1.0`` is called ``1`` if all are whole numbers; it may be a version beside ``1.10``.
+        Spellings are `unified`. ``1.0`` becomes ``1`` only if all are whole numbers: beside ``1.10`` it is a version.
         """
-        texts, given = texts or list(self.texts.values()), set(configured)
-        used = set(texts)
-        signs = {"-"} if any(text.startswith("+") for text in used) else set()  # the opposite of +
-        signs |= {text for text in used if text.isalpha() and len(text) == 2}  # ND may be an abbreviation
-        gaps = {text for text in used - given - signs if is_gap(text)}
-        self.known(gaps.__contains__)
-        meant = self.unified(configured, setting, texts) | dict.fromkeys(gaps, "")
-        for text, name in meant.items():
-            if name not in given and re.fullmatch(r"-[\d.]+", plain(name)):
-                meant[text] = plain(name)  # with an ordinary minus sign, grades are ordered by value
-        bare = {text: strip_decimal_zeros(name) for text, name in meant.items() if name}
-        are_whole = all(name.lstrip("+-").isdecimal() for name in bare.values())
-        meant |= {
-            text: name for text, name in bare.items() if meant[text] not in given and (are_whole or name in given)
-        }
-        for remark in doubtful(Counter(meant[text] for text in texts if meant[text]), given):
-            self.note(remark)
-        return meant
+        texts = texts or list(self.texts.values())
+        configured_names = set(configured)
+        distinct_texts = set(texts)
+        not_placeholders = {text for text in distinct_texts if text.isalpha() and len(text) == 2}  # ND may be a class
+        if any(text.startswith("+") for text in distinct_texts):
+            not_placeholders.add("-")  # the opposite of +
+        placeholders = {text for text in distinct_texts - configured_names - not_placeholders if is_gap(text)}
+        self.known(placeholders.__contains__)  # adds the note on them
+        class_by_text = self.unified(configured, setting, texts) | dict.fromkeys(placeholders, "")
+        for text, name in class_by_text.items():
+            if name not in configured_names and re.fullmatch(r"-[\d.]+", plain(name)):
+                class_by_text[text] = plain(name)  # with an ordinary minus sign, grades are ordered by value
+        without_zeros = {text: strip_decimal_zeros(name) for text, name in class_by_text.items() if name}
+        are_integers = all(name.lstrip("+-").isdecimal() for name in without_zeros.values())
+        for text, name in without_zeros.items():
+            if class_by_text[text] not in configured_names and (are_integers or name in configured_names):
+                class_by_text[text] = name
+        class_counts = Counter(class_by_text[text] for text in texts if class_by_text[text])
+        for warning in warn_of_suspicious_classes(class_counts, configured_names):
+            self.note(warning)
+        return class_by_text
 
     def ids(self, kind: str) -> dict[int, str]:
-        """Read the ids of patients or studies; the spellings of one become the commonest, with a note.
+        """Read the ids of patients or studies. Different spellings of an id become the commonest one, with a note.
 
         Args:
             kind: what they name, for the notes.
@@ -232,17 +257,17 @@ class TableColumn:
             DataError: a spreadsheet has rounded an id, so that several may have become one.
         """
         self.check_ids()
-        known = self.known(lambda text: is_gap(text) and not text.isalpha())
-        groups = spellings(known.values(), id_key)
+        known_ids = self.known(lambda text: is_gap(text) and not text.isalpha())
+        groups = spellings(known_ids.values(), id_key)
         if groups:
             self.note(f"{self._name_spellings(groups)} are taken for one {kind}: spell it in one way")
-        usual = {text: group[0] for group in groups for text in group}
-        found = {row: usual.get(text, text) for row, text in known.items()}
-        if alike := spellings(found.values(), loose_key):
-            self.note(f"{self._name_spellings(alike)} are kept apart: if one {kind}, spell it one way")
-        if odd := sorted({text for text in found.values() if _is_no_id(text)}):
-            self.note(f"all rows with {listed(odd)} are taken for one {kind}")
-        return found
+        canonical = {text: group[0] for group in groups for text in group}
+        id_by_row = {row: canonical.get(text, text) for row, text in known_ids.items()}
+        if similar_groups := spellings(id_by_row.values(), loose_key):
+            self.note(f"{self._name_spellings(similar_groups)} are kept apart: if one {kind}, spell it one way")
+        if placeholders := sorted({text for text in id_by_row.values() if _is_placeholder_id(text)}):
+            self.note(f"all rows with {listed(placeholders)} are taken for one {kind}")
+        return id_by_row
 
     def _name_spellings(self, groups: Sequence[Sequence[str]]) -> str:
         """Return the spellings of the first few ids for a note; only their rows if they identify patients."""
@@ -252,9 +277,9 @@ class TableColumn:
         return few([f"the spellings in {rows_named(rows)}" for rows in rows_of_ids], 3)
 
     def check_ids(self) -> None:
-        """Refuse ids such as ``1.23E+11``, whose last digits a spreadsheet has dropped."""
+        """Raise a `DataError` for ids such as ``1.23E+11``, whose last digits a spreadsheet has dropped."""
         for row, text in self.texts.items():
-            if _ROUNDED.fullmatch(text):
+            if _SCIENTIFIC_NOTATION.fullmatch(text):
                 raise DataError(
                     f"{self.where(row)}: a spreadsheet has rounded the id to the form 1.23E+11. Export the table again "
                     "with this column as text."
@@ -269,32 +294,33 @@ def column_key(name: str) -> str:
 
 def split_header(name: str) -> tuple[str, str]:
     """Return a column's name and the unit behind it, if any: ``LVIDd`` and ``mm`` for ``LVIDd (mm)``."""
-    found = _UNIT.fullmatch(name) if name.endswith((")", "]", "%")) else None
-    unit = unit_named(found[2] or found[3]) if found else ""
-    return (found[1].strip(), unit) if found and unit else (name, "")
+    match = _UNIT.fullmatch(name) if name.endswith((")", "]", "%")) else None
+    unit = normalise_unit(match[2] or match[3]) if match else ""
+    return (match[1].strip(), unit) if match and unit else (name, "")
 
 
 class Header:
-    """The names in a line, indexed so that a search does not depend on their number."""
+    """The column names of a header line, indexed for lookup by exact, normalised or unit-less name."""
 
     def __init__(self, names: Iterable[str]) -> None:
-        self._lower: dict[str, list[str]] = {}
-        self._keys: dict[str, list[str]] = {}
-        self._bare: dict[str, list[str]] = {}
+        self._by_lower_case: dict[str, list[str]] = {}
+        self._by_key: dict[str, list[str]] = {}
+        self._by_key_without_unit: dict[str, list[str]] = {}
         for name in filter(None, names):
-            self._lower.setdefault(name.lower(), []).append(name)
-            self._keys.setdefault(column_key(name), []).append(name)
-            if (bare := split_header(name))[1]:
-                self._bare.setdefault(column_key(bare[0]), []).append(name)
+            self._by_lower_case.setdefault(name.lower(), []).append(name)
+            self._by_key.setdefault(column_key(name), []).append(name)
+            base_name, unit = split_header(name)
+            if unit:
+                self._by_key_without_unit.setdefault(column_key(base_name), []).append(name)
 
     def matches(self, names: Sequence[str]) -> list[str]:
-        """Return the columns that best fit the first of these names that any fits; several if they fit equally."""
+        """Return the best matching columns for the first of these names that has any; several if they tie."""
         for name in names:
-            found = self._lower.get(name.lower(), [])
-            if name in found and name != name.lower():
-                return [each for each in found if each == name]
+            columns = self._by_lower_case.get(name.lower(), [])
+            if name in columns and name != name.lower():
+                return [column for column in columns if column == name]
             if key := column_key(name):
-                found = found or self._keys.get(key) or self._bare.get(key, [])
-            if found:
-                return found
+                columns = columns or self._by_key.get(key) or self._by_key_without_unit.get(key, [])
+            if columns:
+                return columns
         return []

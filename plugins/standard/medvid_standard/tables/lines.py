@@ -1,4 +1,4 @@
-"""From a file to its lines of cells. The columns that are sought decide between separators, and between sheets."""
+"""Read a table file into lines of cells. The separator, or the sheet, is chosen by the columns that are expected."""
 
 import contextlib
 import csv
@@ -17,40 +17,46 @@ from medvid_standard.tables.columns import Header, rows_named
 from medvid_standard.tables.text import Line, check_size, clean, decode
 
 Synonyms = Mapping[str, Sequence[str]]
-"""Each column that is sought → the names that it may have in a file, the best first."""
+"""Each expected column → the names that it may have in a file, the best first."""
 
-WIDE = 1000
+WIDE_TABLE_COLUMNS = 1000
 """A table with more columns than this is neither searched nor padded line by line."""
 
-_TOP = 50  # lines among which the header is sought
+_HEADER_SEARCH_LINES = 50  # the header must be among this many first lines
 _NAMED_SEPARATOR = re.compile(r'\s*"?sep=([^"\r\n ])"?[ ,;\t]*(?=[\r\n]|$)', re.IGNORECASE)  # Excel's first line
-_FOREIGN = re.compile(rb"\xd0\xcf\x11\xe0|%PDF|\{\\rtf|(\xef\xbb\xbf)?\s*<(!doctype|html|table|\?xml)", re.IGNORECASE)
+_UNSUPPORTED_SIGNATURE = re.compile(
+    rb"\xd0\xcf\x11\xe0|%PDF|\{\\rtf|(\xef\xbb\xbf)?\s*<(!doctype|html|table|\?xml)", re.IGNORECASE
+)
 
 
 class HeaderLine(NamedTuple):
-    """The place of the header among the lines, and how many of the columns that are sought it has."""
+    """The index of the header among the lines, and how many of the expected columns it has."""
 
-    place: int
-    found: int
+    line_index: int
+    num_matches: int
 
 
-def find_header(lines: Sequence[Line], wanted: Synonyms) -> HeaderLine:
-    """Return the line near the top that has most of the wanted columns. Without any, it is the first full line."""
+def find_header(lines: Sequence[Line], expected_columns: Synonyms) -> HeaderLine:
+    """Return the line near the top that has most of the expected columns. Without any, it is the first full line."""
     if not lines:
         return HeaderLine(0, 0)
-    widths = [sum(map(bool, cells)) for _, cells in lines[:_TOP]]
-    usual = Counter(widths).most_common(1)[0][0]
+    widths = [sum(map(bool, cells)) for _, cells in lines[:_HEADER_SEARCH_LINES]]
+    typical_width = Counter(widths).most_common(1)[0][0]
     candidates = []
-    for place, width in enumerate(widths):
-        header = Header({cell for cell in lines[place][1] if width > 2 or not cell.endswith(":")})
-        found = sum(bool(header.matches(names)) for names in wanted.values())
-        candidates.append(HeaderLine(place, found))
-        if found and width >= max(usual, 2) and (found >= min(2, len(wanted)) or width > WIDE):
+    for line_index, width in enumerate(widths):
+        header = Header({cell for cell in lines[line_index][1] if width > 2 or not cell.endswith(":")})
+        num_matches = sum(bool(header.matches(names)) for names in expected_columns.values())
+        candidates.append(HeaderLine(line_index, num_matches))
+        if (
+            num_matches
+            and width >= max(typical_width, 2)
+            and (num_matches >= min(2, len(expected_columns)) or width > WIDE_TABLE_COLUMNS)
+        ):
             break
-    return max(candidates, key=lambda line: (line.found, widths[line.place] >= min(usual, 2)))
+    return max(candidates, key=lambda line: (line.num_matches, widths[line.line_index] >= min(typical_width, 2)))
 
 
-def read_lines(path: Path, wanted: Synonyms, notes: list[Note]) -> list[Line]:
+def read_lines(path: Path, expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
     """Return the lines that are not empty, of the sheet or with the separator that gives the best header.
 
     Raises:
@@ -65,27 +71,32 @@ def read_lines(path: Path, wanted: Synonyms, notes: list[Note]) -> list[Line]:
         raise DataError(f"The table {path} does not exist.") from error
     except (PermissionError, IsADirectoryError) as error:
         raise DataError(f"{path} cannot be opened ({error.strerror}). If it is open in Excel, close it.") from error
-    if path.suffix.lower() in (".numbers", ".ods", ".xlsb") or _FOREIGN.match(data):
+    if path.suffix.lower() in (".numbers", ".ods", ".xlsb") or _UNSUPPORTED_SIGNATURE.match(data):
         raise DataError(
             f"{path} is in a format that medvid does not read (.xls, .xlsb, .ods, .numbers, HTML, RTF, PDF, or a "
             "workbook with a password). Save it as .xlsx or CSV."
         )
     if data.startswith(b"PK\x03\x04"):
-        lines = _read_best_sheet(path, data, wanted, notes)
+        lines = _read_best_sheet(path, data, expected_columns, notes)
     else:
-        lines = _parse_text(path, decode(path, data, notes), wanted, notes)
-    return _split_again(path, lines, wanted, notes)
+        lines = _parse_text(path, decode(path, data, notes), expected_columns, notes)
+    return _split_single_column(path, lines, expected_columns, notes)
 
 
-def _read_best_sheet(path: Path, data: bytes, wanted: Synonyms, notes: list[Note]) -> list[Line]:
-    from medvid_standard.tables.workbooks import sheets  # openpyxl is slow to import
+def _read_best_sheet(path: Path, data: bytes, expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
+    from medvid_standard.tables.workbooks import read_sheets  # openpyxl is slow to import
 
-    found = [(find_header(sheet.lines, wanted).found, sheet) for sheet in sheets(path, data) if sheet.lines]
-    if not found:
+    scored_sheets = [
+        (find_header(sheet.lines, expected_columns).num_matches, sheet)
+        for sheet in read_sheets(path, data)
+        if sheet.lines
+    ]
+    if not scored_sheets:
         return []
-    best, sheet = max(found, key=lambda each: (each[0], len(each[1].lines) > 1))
-    if others := [repr(other.name) for score, other in found if other is not sheet and (score or not best)]:
-        notes.append(f"{path.name}: the sheet {sheet.name!r} was read, not {few(others)}: keep all rows in one sheet")
+    best_score, sheet = max(scored_sheets, key=lambda scored: (scored[0], len(scored[1].lines) > 1))
+    rivals = [repr(other.name) for score, other in scored_sheets if other is not sheet and (score or not best_score)]
+    if rivals:
+        notes.append(f"{path.name}: the sheet {sheet.name!r} was read, not {few(rivals)}: keep all rows in one sheet")
     if sheet.hidden:
         notes.append(Remark("note", f"{path.name}: hidden or filtered rows are read too: {rows_named(sheet.hidden)}"))
     if sheet.struck:
@@ -94,67 +105,72 @@ def _read_best_sheet(path: Path, data: bytes, wanted: Synonyms, notes: list[Note
     return sheet.lines
 
 
-def _split_again(path: Path, lines: list[Line], wanted: Synonyms, notes: list[Note]) -> list[Line]:
-    """Split lines that stand whole in one cell, as a spreadsheet saves them if it expected another separator."""
-    if not lines or not wanted or any(any(cells[1:]) for _, cells in lines) or find_header(lines, wanted).found:
+def _split_single_column(path: Path, lines: list[Line], expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
+    """Split lines that are entirely in one cell, as a spreadsheet saves them if it expected another separator."""
+    if (
+        not lines
+        or not expected_columns
+        or any(any(cells[1:]) for _, cells in lines)
+        or find_header(lines, expected_columns).num_matches
+    ):
         return lines
     text = "\n".join(cells[0] for _, cells in lines)
     if not re.search("[,;\t]", text) or text.count("\n") >= len(lines):
         return lines
-    return [(lines[number - 1][0], cells) for number, cells in _parse_text(path, text, wanted, notes)]
+    return [(lines[number - 1][0], cells) for number, cells in _parse_text(path, text, expected_columns, notes)]
 
 
-def _parse_text(path: Path, text: str, wanted: Synonyms, notes: list[Note]) -> list[Line]:
-    if named := _NAMED_SEPARATOR.match(text):
-        separator = named[1]
-        text = "\n" * named[0].count("\n") + text[named.end() :]  # the rows keep their numbers
+def _parse_text(path: Path, text: str, expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
+    if declaration := _NAMED_SEPARATOR.match(text):
+        separator = declaration[1]
+        text = "\n" * declaration[0].count("\n") + text[declaration.end() :]  # the rows keep their numbers
     else:
-        separator = _choose_separator(path, text[: 1 << 23], wanted)
+        separator = _choose_separator(path, text[: 1 << 23], expected_columns)
     if separator == "," and text.partition("\n")[0].rstrip().endswith(";"):
         text = re.sub(r"(?<!;);+(?=\r?$)", "", text, flags=re.MULTILINE)  # a spreadsheet's padding for empty columns
     lines = split_lines(path, text, separator)
-    if '"' in text and (joined := [number for number, cells in lines if _swallows_rows(cells, separator)]):
-        cause = f"{path.name}: quotation marks join several lines into one cell in {rows_named(joined)}"
+    if '"' in text and (merged_rows := [number for number, cells in lines if _has_rows_in_cell(cells, separator)]):
+        cause = f"{path.name}: quotation marks join several lines into one cell in {rows_named(merged_rows)}"
         notes.append(Remark("guess", f"{cause}: remove them if these are rows of their own"))
     return lines
 
 
-def _swallows_rows(cells: Sequence[str], separator: str) -> bool:
+def _has_rows_in_cell(cells: Sequence[str], separator: str) -> bool:
     """Whether a cell holds what looks like whole rows, as between two ditto marks. Commas of prose do not count."""
     suspects = (cell for cell in cells if "\n" in cell or cell.endswith(separator))
     return any(cell.count(separator) - cell.count(f"{separator} ") >= max(1, len(cells) - 1) for cell in suspects)
 
 
-class _Fit(NamedTuple):
-    """How well a separator suits a text: by the columns found, by rows as wide as the header, and by its width."""
+class _SeparatorScore(NamedTuple):
+    """How well a separator fits a text, compared in this order: columns matched, regular row widths, header width."""
 
-    found: int
+    num_matches: int
     is_regular: bool
     width: int
 
 
-def _choose_separator(path: Path, text: str, wanted: Synonyms) -> str:
+def _choose_separator(path: Path, text: str, expected_columns: Synonyms) -> str:
     """Return the separator that gives the best header; a space only if no other gives any.
 
-    Of 600 tables with a title above the header, `csv.Sniffer` judges 175 rightly, and this all.
+    Of 600 tables with a title above the header, `csv.Sniffer` gets 175 right, and this function all.
     """
     present = [separator for separator in ",;\t| " if separator in text]
     if present in ([","], [";"], ["\t"]):
         return present[0]
-    fits: dict[str, _Fit] = {}
+    scores: dict[str, _SeparatorScore] = {}
     for separator in present:
-        if separator == " " and any(fit.found or fit.is_regular for fit in fits.values()):
+        if separator == " " and any(score.num_matches or score.is_regular for score in scores.values()):
             break
         lines: list[Line] = []
         with contextlib.suppress(csv.Error):
-            lines.extend(itertools.islice(_read_csv(path, text, separator, strict=False), _TOP))
-        start, found = find_header(lines, wanted)
+            lines.extend(itertools.islice(_read_csv(path, text, separator, strict=False), _HEADER_SEARCH_LINES))
+        start, num_matches = find_header(lines, expected_columns)
         widths = [len(cells) for _, cells in lines[start:]] or [0]
         is_regular = widths[0] > 1 and 2 * sum(width >= widths[0] for width in widths) > len(widths)
-        is_proven = (found > 1 and widths[0] > 1) or (found and is_regular and len(widths) > 1)
+        is_proven = (num_matches > 1 and widths[0] > 1) or (num_matches and is_regular and len(widths) > 1)
         if is_proven or separator not in "| ":  # these two also occur within cells
-            fits[separator] = _Fit(found, is_regular, widths[0])
-    return max(fits, key=fits.__getitem__, default=",")
+            scores[separator] = _SeparatorScore(num_matches, is_regular, widths[0])
+    return max(scores, key=scores.__getitem__, default=",")
 
 
 def split_lines(path: Path, text: str, separator: str) -> list[Line]:
@@ -177,13 +193,13 @@ def split_lines(path: Path, text: str, separator: str) -> list[Line]:
 
 
 def _read_csv(path: Path, text: str, separator: str, strict: bool) -> Iterator[Line]:
-    def checked() -> Iterator[str]:
+    def iter_checked_lines() -> Iterator[str]:
         for line in io.StringIO(text, newline=""):
             if separator != " " and len(line) >= limits.TABLE_COLUMNS:
                 check_size(path, columns=line.count(separator) + 1)
             yield line
 
-    reader = csv.reader(checked(), delimiter=separator, strict=strict, skipinitialspace=True)
+    reader = csv.reader(iter_checked_lines(), delimiter=separator, strict=strict, skipinitialspace=True)
     for line in reader:
         if any(cells := [clean(cell) for cell in line]):
             yield reader.line_num, cells

@@ -1,4 +1,4 @@
-"""Numbers as people write them: with decimal commas, thousands separators and units."""
+"""Parse numbers as people write them: with decimal commas, thousands separators and units."""
 
 import math
 import re
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from medvid.measuring.names import plain
 
-_SCALES = (
+_UNIT_FACTORS = (
     {"mm": 1.0, "cm": 10.0, "m": 1000.0, "μm": 0.001},
     {"mm2": 1.0, "cm2": 100.0, "m2": 1e6},
     {"ml": 1.0, "l": 1000.0},
@@ -15,7 +15,7 @@ _SCALES = (
     {"g": 1.0, "kg": 1000.0},
     {"cm/s": 1.0, "m/s": 100.0, "mm/s": 0.1},
 )
-_UNITS = {unit: unit for scale in _SCALES for unit in scale}
+_UNITS = {unit: unit for scale in _UNIT_FACTORS for unit in scale}
 _UNITS |= {unit: unit for unit in ("%", "°", "mmhg", "bpm", "px", "fps", "kg/m2", "ml/m2", "g/m2", "l/min", "lb")}
 _UNITS |= {unit + ending: f"{unit}s" for unit in ("year", "month", "week", "day") for ending in ("", "s")}
 _UNITS |= {"cc": "ml", "cm3": "ml", "um": "μm", "sec": "s", "seconds": "s", "hz": "fps", "percent": "%", "deg": "°"}
@@ -23,20 +23,20 @@ _UNITS |= {"y": "years", "yr": "years", "yrs": "years", "d": "days", "pixel": "p
 _NUMBER = re.compile(r"([-+]?) ?([.,]?\d(?:[\d.,' ]*[\d.,])?)(e[-+]?\d+)? ?(\D.*)?")
 _GROUPED = re.compile(r"([1-9]\d{0,2}([,.' ])\d{3}(?:\2\d{3})*)(?:(?!\2)([.,])(\d*))?")
 _SIMPLE = re.compile(r"\d*([.,]?)\d*")
-_EITHER = re.compile(r"[1-9]\d{0,2}([.,])\d{3}")
-_LONGEST = 400
+_AMBIGUOUS = re.compile(r"[1-9]\d{0,2}([.,])\d{3}")
+_MAX_NUMBER_LENGTH = 400
 
 
 @dataclass(frozen=True)
-class Written:
+class ParsedNumber:
     """A number in a cell.
 
     Attributes:
         value: with a lone point or comma read as the decimal mark.
         unit: in lower case; empty if none is written.
-        mark: the decimal mark that it shows, if any.
+        mark: its decimal mark, if any.
         unsure: whether that mark may separate thousands instead, as in ``1,234``.
-        grouping: the sign that separates its thousands beyond doubt, if any.
+        grouping: its thousands separator, if it has an unambiguous one.
     """
 
     value: float
@@ -46,37 +46,46 @@ class Written:
     grouping: str = ""
 
 
-def unit_named(text: str) -> str:
+def normalise_unit(text: str) -> str:
     """Return the usual name of a unit, in lower case; empty if the text is none."""
     return _UNITS.get(unicodedata.normalize("NFKC", text).casefold().replace(" ", "").replace("^", ""), "")
 
 
-def factor(unit: str, wanted: str) -> float | None:
-    """Return what turns a number in one unit into the other; None if nothing does."""
-    if unit == wanted:
+def factor(unit: str, target_unit: str) -> float | None:
+    """Return the factor that converts from one unit to another; None if they are incompatible."""
+    if unit == target_unit:
         return 1.0
-    return next((scale[unit] / scale[wanted] for scale in _SCALES if unit in scale and wanted in scale), None)
+    return next(
+        (scale[unit] / scale[target_unit] for scale in _UNIT_FACTORS if unit in scale and target_unit in scale), None
+    )
 
 
-def parse(text: str) -> Written | None:
+def parse(text: str) -> ParsedNumber | None:
     """Read one finite number, perhaps with a unit; None for anything else."""
-    found = _NUMBER.fullmatch(plain(text).lower()) if len(text) < _LONGEST else None
-    if found is None:
+    match = _NUMBER.fullmatch(plain(text).lower()) if len(text) < _MAX_NUMBER_LENGTH else None
+    if match is None:
         return None
-    sign, digits, exponent, rest = found.groups("")
-    if rest and not unit_named(rest):
+    sign, digits, exponent, unit_text = match.groups("")
+    if unit_text and not normalise_unit(unit_text):
         return None
-    unsure = not exponent and bool(_EITHER.fullmatch(digits))
+    is_ambiguous = not exponent and bool(_AMBIGUOUS.fullmatch(digits))
     if simple := _SIMPLE.fullmatch(digits):
-        mark, grouping, digits = simple[1], "", digits.replace(",", ".")
+        mark = simple[1]
+        grouping = ""
+        digits = digits.replace(",", ".")
     elif (grouped := _GROUPED.fullmatch(digits)) and (grouped[2] != "." or grouped[3]):
-        # 7.849.840 is left out: a spreadsheet with decimal commas makes it of 78.49840
-        mark, grouping = grouped[3] or ("." if grouped[2] == "," else ""), grouped[2]
+        # 7.849.840 is rejected: a spreadsheet with decimal commas turns 78.49840 into that.
+        grouping = grouped[2]
+        mark = grouped[3] or ("." if grouping == "," else "")
         digits = f"{grouped[1].replace(grouped[2], '')}.{grouped[4] or 0}"
     else:
         return None
     value = float(sign + digits + exponent)
-    return Written(value, unit_named(rest) if rest else "", mark, unsure, grouping) if math.isfinite(value) else None
+    return (
+        ParsedNumber(value, normalise_unit(unit_text) if unit_text else "", mark, is_ambiguous, grouping)
+        if math.isfinite(value)
+        else None
+    )
 
 
 def strip_decimal_zeros(text: str) -> str:
@@ -86,8 +95,8 @@ def strip_decimal_zeros(text: str) -> str:
 
 
 def why_not(text: str) -> str:
-    """Return what to do about a cell that is not a number."""
-    text = plain(text)[:_LONGEST]
+    """Return advice, for an error message, on a cell that is not a number."""
+    text = plain(text)[:_MAX_NUMBER_LENGTH]
     if re.match(r"[<>≤≥~≈]", text) or text.endswith("+"):
         return "It is a bound or an estimate: write one number, or leave the cell empty."
     if re.fullmatch(r"-?\d{1,3}(\.\d{3}){2,}", text):

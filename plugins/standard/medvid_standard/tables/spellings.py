@@ -1,4 +1,4 @@
-"""Names that are written in several ways, and cells that stand for no value."""
+"""Detect different spellings of one name, placeholders for missing values, and spreadsheet errors."""
 
 import re
 import unicodedata
@@ -11,7 +11,7 @@ _ERROR = re.compile(
     r"#{3,}|#[^\W\d_][\w/¡¿ .]{1,16}[!?]|#[¡¿].{1,16}[!?]|Err: ?\d{3}|#(NV|N/[ABDV]|N\.[AD]\.?|NB|Н/Д|SAKNAS|BRAK|YOK)"
     r"|#(ERROR|GETTING_DATA|Error|Deleted)"
 )
-_UNDECIDED = re.compile(
+_PLACEHOLDER_WORDS = re.compile(
     r"unknown|unk|missing|tbd|todo|pending|unbekannt|inconnu|not (available|applicable|known|done|measured|recorded)"
     r"|ditt?o|idem|same as above|as above"
 )
@@ -23,15 +23,15 @@ def is_error(text: str) -> bool:
 
 
 def is_placeholder(text: str) -> bool:
-    """Whether a cell holds a sign or a word for no value; such a word may also be the name of a class."""
-    return is_gap(text) or bool(_UNDECIDED.fullmatch(text.lower()))
+    """Whether a cell holds a sign or a word for a missing value; such a word may also be the name of a class."""
+    return is_gap(text) or bool(_PLACEHOLDER_WORDS.fullmatch(text.lower()))
 
 
 def loose_key(text: str) -> str:
-    """Return what ids share that may be the same: ``P-01``, ``P01`` and ``p1``; ``1,001`` and ``1001``."""
+    """Return a key that is equal for ids that may be the same: ``P-01``, ``P01``, ``p1``; ``1,001`` and ``1001``."""
     if re.fullmatch(r"\d{1,3}([,.' ]\d{3})+", plain(text)):
         text = re.sub(r"\D", "", text)
-    return " ".join(part.lstrip("0") or "0" for part in re.findall(r"\d+|[^\W\d_]+", id_key(text))) or text
+    return " ".join(token.lstrip("0") or "0" for token in re.findall(r"\d+|[^\W\d_]+", id_key(text))) or text
 
 
 def spellings(texts: Iterable[str], key: Callable[[str], str] = name_key) -> list[list[str]]:
@@ -50,5 +50,5 @@ def spellings(texts: Iterable[str], key: Callable[[str], str] = name_key) -> lis
 def listed(group: Iterable[str]) -> str:
     """Return spellings for a message; those that look alike are written with escapes."""
     names = [name[:60] for name in group]
-    alike = len({unicodedata.normalize("NFC", name) for name in names}) < len(names)
-    return " and ".join(map(ascii if alike else repr, names[:4]))
+    look_alike = len({unicodedata.normalize("NFC", name) for name in names}) < len(names)
+    return " and ".join(map(ascii if look_alike else repr, names[:4]))

@@ -1,4 +1,4 @@
-"""Finding the table in a file: its header, and the rows that hold data."""
+"""Find the table in a file: its header, and the rows that hold data."""
 
 import functools
 import itertools
@@ -12,7 +12,7 @@ from pathlib import Path
 from medvid_core.errors import DataError, did_you_mean, few
 from medvid_core.remarks import Note, Remark
 from medvid_standard.tables.columns import Header, TableColumn, column_key, rows_named
-from medvid_standard.tables.lines import WIDE, Synonyms, find_header, read_lines
+from medvid_standard.tables.lines import WIDE_TABLE_COLUMNS, Synonyms, find_header, read_lines
 from medvid_standard.tables.numbers import parse
 from medvid_standard.tables.spellings import is_error, listed
 from medvid_standard.tables.text import Line
@@ -32,15 +32,15 @@ Names = Sequence[str] | Synonyms
 Cells = dict[str, str]
 
 _UNKNOWN = frozenset(UNKNOWN)
-_LISTED = 40
-_INDEX = re.compile(r"Unnamed: \d+|\.\.\.\d+")
-_RULE = re.compile(r"[-=:+ ]{2,}")
-_WHOLE = re.compile(r"-?[0-9]+")
+_MAX_LISTED_COLUMNS = 40
+_INDEX_COLUMN_NAME = re.compile(r"Unnamed: \d+|\.\.\.\d+")
+_HORIZONTAL_RULE = re.compile(r"[-=:+ ]{2,}")
+_INTEGER = re.compile(r"-?[0-9]+")
 _DECIMALS = re.compile(r"[0-9]{1,4}")
 _COMMENT = re.compile(r"((comment|note|remark)s?|kommentar|bemerkung(en)?|commentaires?)?")
 _TOTAL = re.compile(r"(grand |sub-?)?totals?|summe|gesamt\w*|insgesamt|totale?|totaal|合计|合計", re.IGNORECASE)
 _SUMMARY = re.compile(r"sum|mean|average|avg|median|sd|std|min|max|count|mittelwert|anzahl|n ?= ?\d+", re.IGNORECASE)
-_REMARK = re.compile(r"[#*†‡]|(notes?|source|legend|quelle|hinweis)\b|\(?\d+ (rows?|records?)|\S+\s+\S+\s+\S", re.I)
+_FOOTNOTE = re.compile(r"[#*†‡]|(notes?|source|legend|quelle|hinweis)\b|\(?\d+ (rows?|records?)|\S+\s+\S+\s+\S", re.I)
 
 
 @dataclass(frozen=True)
@@ -50,10 +50,10 @@ class Table:
     Attributes:
         path: its file.
         header: the names of its columns as they are written, without unnamed ones.
-        found: name that was asked for → the column that has it.
-        rows: number and cells of each row. Columns that were asked for go by that name, others by their own. Unknown
-            cells are empty.
-        notes: what was left out or guessed, for `Index.notes`. The table's columns add to it.
+        found: requested column name → the name of the matching column in the file.
+        rows: number and cells of each row. Requested columns have the requested name, others their name in the file.
+            Unknown cells are empty.
+        notes: what was skipped or guessed, for `Index.notes`. The table's columns add to it.
     """
 
     path: Path
@@ -69,11 +69,11 @@ class Table:
 
     def listing(self) -> str:
         """Return the names of the columns, for an error."""
-        return few(self.header, _LISTED)
+        return few(self.header, _MAX_LISTED_COLUMNS)
 
     @functools.cached_property
     def _decimal(self) -> str:
-        """The decimal mark of the first cells, if they show only one."""
+        """The decimal mark of the first 20,000 cells, if they use only one."""
         cells = itertools.islice((cell for _, row in self.rows for cell in row.values()), 20_000)
         numbers = (parse(cell) for cell in cells if "," in cell or "." in cell)
         marks = {number.mark for number in numbers if number and number.mark and not number.unsure}
@@ -96,50 +96,52 @@ def open_table(
 ) -> Table:
     """Read a table. Its header is the line near the top that has most of the given columns, in any case or spacing.
 
-    Titles above the header, repeated headers, totals, footnotes and unnamed columns are left out.
+    Titles above the header, repeated headers, totals, footnotes and unnamed columns are skipped.
 
     Args:
         path: a CSV, TSV or text file, or an Excel workbook.
-        columns: those that it must have.
-        optional: those that are used if it has them; see `Table.found`.
+        columns: the required columns.
+        optional: columns that are used if present; see `Table.found`.
         keep: column → texts that are values there although they are among `UNKNOWN`.
-        literal: a name with synonyms is itself sought only if it is among them.
-        decimals: columns of measurements, in which a number split at its decimal comma is noted.
+        literal: match only a column's synonyms, and not its own name unless that is among them.
+        decimals: columns of measurements, in which a number that was split at its decimal comma gets a note.
 
     Raises:
         DataError: the file is missing, too large or no table, or a column is missing or there twice.
     """
     required = _add_synonyms(columns, literal)
-    others = _add_synonyms(optional, literal)
-    wanted = required | {name: names for name, names in others.items() if name not in required}
+    optional_columns = _add_synonyms(optional, literal)
+    expected_columns = required | {name: names for name, names in optional_columns.items() if name not in required}
     notes: list[Note] = []
-    lines = read_lines(path, wanted, notes)
-    start = find_header(lines, wanted).place
+    lines = read_lines(path, expected_columns, notes)
+    start = find_header(lines, expected_columns).line_index
     header, body = _split_off_header(lines[start:])
-    table = Table(path, [name for name in header if name], _find_columns(path, header, wanted), [], notes)
+    table = Table(path, [name for name in header if name], _find_columns(path, header, expected_columns), [], notes)
     for name in required:
         if name not in table.found:
             raise DataError(
                 f"{path} has no column {name!r}.{did_you_mean(name, table.header)} It must have: "
                 f"{', '.join(required)}. Columns found: {table.listing() or 'none, it is empty'}."
             )
-    if above := [number for number, cells in lines[:start] if sum(map(bool, cells)) >= max(3, len(table.header))]:
-        notes.append(Remark("note", f"{path.name}: left out above the header: {rows_named(above)}"))
-    body = _drop_remarks(table, body)
-    table.rows.extend(_name_cells(table, header, body, keep or {}, has_header=bool(table.found or not wanted)))
+    if full_rows_above := [
+        number for number, cells in lines[:start] if sum(map(bool, cells)) >= max(3, len(table.header))
+    ]:
+        notes.append(Remark("note", f"{path.name}: left out above the header: {rows_named(full_rows_above)}"))
+    body = _drop_non_data_rows(table, body)
+    table.rows.extend(_iter_rows(table, header, body, keep or {}, has_header=bool(table.found or not expected_columns)))
     _note_unnamed_columns(table, header, body)
     for name in decimals:
         if name in table.found and (rows := _find_split_numbers(path, header, body, header.index(table.found[name]))):
             text = f"in {rows_named(rows)} a decimal comma seems to split the number into two cells: write a point"
             table.column(name).note(Remark("guess", text))
-    _empty_errors(table)
+    _clear_error_cells(table)
     return table
 
 
 def _add_synonyms(names: Names, literal: bool) -> dict[str, Sequence[str]]:
     if not isinstance(names, Mapping):
         return {name: (name,) for name in names}
-    return {name: others if literal else (name, *others) for name, others in names.items()}
+    return {name: synonyms if literal else (name, *synonyms) for name, synonyms in names.items()}
 
 
 def _split_off_header(lines: Sequence[Line]) -> tuple[list[str], list[Line]]:
@@ -147,46 +149,48 @@ def _split_off_header(lines: Sequence[Line]) -> tuple[list[str], list[Line]]:
     if not lines:
         return [], []
     (_, header), *body = lines
-    if body and all(_RULE.fullmatch(cell) for cell in body[0][1] if cell):
+    if body and all(_HORIZONTAL_RULE.fullmatch(cell) for cell in body[0][1] if cell):
         body = body[1:]  # the line that Markdown and database clients draw below a header
-    numbered = (len(cells) == len(header) + 1 and cells[0] == str(row) for row, (_, cells) in enumerate(body, 1))
-    if len(body) > 1 and all(numbered):
+    starts_with_row_number = (
+        len(cells) == len(header) + 1 and cells[0] == str(row) for row, (_, cells) in enumerate(body, 1)
+    )
+    if len(body) > 1 and all(starts_with_row_number):
         header = ["", *header]  # R leaves this column out of the header
-    return ["" if _INDEX.fullmatch(name) else name for name in header], body
+    return ["" if _INDEX_COLUMN_NAME.fullmatch(name) else name for name in header], body
 
 
-def _find_columns(path: Path, header: Sequence[str], wanted: Synonyms) -> dict[str, str]:
-    """The column of each wanted name; a column goes to the first name that it fits."""
+def _find_columns(path: Path, header: Sequence[str], expected_columns: Synonyms) -> dict[str, str]:
+    """Return the column for each expected name; a column is assigned to the first name that it matches."""
     index = Header(header)
-    found: dict[str, str] = {}
+    column_by_name: dict[str, str] = {}
     taken: set[str] = set()
-    for name, names in wanted.items():
+    for name, names in expected_columns.items():
         matches = [column for column in index.matches(names) if column not in taken]
         if len(matches) > 1:
             raise DataError(f"{path} has the column {name!r} more than once ({listed(matches)}). Rename or remove one.")
         if matches:
-            found[name] = matches[0]
+            column_by_name[name] = matches[0]
             taken.add(matches[0])
-    return found
+    return column_by_name
 
 
-def _drop_remarks(table: Table, body: Sequence[Line]) -> list[Line]:
-    """Leave out totals and comments, and the summaries and footnotes at the end."""
+def _drop_non_data_rows(table: Table, body: Sequence[Line]) -> list[Line]:
+    """Drop totals and comments, and the summaries and footnotes at the end."""
     dropped = set()
     is_at_end = True
-    for place in reversed(range(len(body))):
-        number, cells = body[place]
-        is_apart = place > 0 and number > body[place - 1][0] + 1  # below an empty line
-        is_at_end = is_at_end and _is_remark(table, cells, is_apart, is_at_end=True)
-        if is_at_end or _is_remark(table, cells, is_apart, is_at_end=False):
-            dropped.add(place)
+    for index in reversed(range(len(body))):
+        number, cells = body[index]
+        follows_blank_line = index > 0 and number > body[index - 1][0] + 1  # below an empty line
+        is_at_end = is_at_end and _is_non_data_row(table, cells, follows_blank_line, is_at_end=True)
+        if is_at_end or _is_non_data_row(table, cells, follows_blank_line, is_at_end=False):
+            dropped.add(index)
     if dropped:
-        rows = rows_named(body[place][0] for place in dropped)
+        rows = rows_named(body[index][0] for index in dropped)
         table.notes.append(Remark("note", f"{table.path.name}: left out as totals or remarks: {rows}"))
-    return [line for place, line in enumerate(body) if place not in dropped]
+    return [line for index, line in enumerate(body) if index not in dropped]
 
 
-def _is_remark(table: Table, cells: Sequence[str], is_apart: bool, is_at_end: bool) -> bool:
+def _is_non_data_row(table: Table, cells: Sequence[str], follows_blank_line: bool, is_at_end: bool) -> bool:
     """Whether a line looks like a comment or a total, or at the end like a summary or a footnote, and names no file."""
     first = next(filter(None, cells))
     word = first.rstrip(": ")
@@ -194,46 +198,49 @@ def _is_remark(table: Table, cells: Sequence[str], is_apart: bool, is_at_end: bo
     is_total = bool(_TOTAL.fullmatch(word))
     if not (is_at_end or is_comment or is_total):
         return False
-    filled = sum(map(bool, cells))
-    is_short = filled < len(table.header)
+    num_filled = sum(map(bool, cells))
+    is_short = num_filled < len(table.header)
     if is_total or _SUMMARY.fullmatch(word):
-        is_remark = is_short or is_apart or (is_at_end and is_total)
+        is_remark = is_short or follows_blank_line or (is_at_end and is_total)
     else:
-        is_alone = filled == 1 and bool(cells[0]) and (len(table.header) > 1 or is_apart)
-        is_prose = bool(_REMARK.match(first)) and not re.search(r"\.[A-Za-z]\w{1,4}$", first)
-        is_remark = is_comment or (is_prose and (is_alone or (is_apart and is_short)))
+        is_alone = num_filled == 1 and bool(cells[0]) and (len(table.header) > 1 or follows_blank_line)
+        is_prose = bool(_FOOTNOTE.match(first)) and not re.search(r"\.[A-Za-z]\w{1,4}$", first)
+        is_remark = is_comment or (is_prose and (is_alone or (follows_blank_line and is_short)))
     names = {first, *(cell for cell in cells if any(map(str.isalpha, cell)))}
     return is_remark and not any(os.path.exists(table.path.parent / name) for name in names)
 
 
 def _name_columns(table: Table, header: Sequence[str]) -> list[str]:
     """Return the name of each column in `Table.rows`. They all differ, unless they are empty."""
-    asked = {column: name for name, column in table.found.items()}
+    requested_name_by_column = {column: name for name, column in table.found.items()}
     names = []
     counts = Counter[str]()
     for column in header:
-        name = asked.get(column, f"table_{column.lower()}" if column.lower() in table.found else column)
+        name = requested_name_by_column.get(
+            column, f"table_{column.lower()}" if column.lower() in table.found else column
+        )
         counts[name] += 1
         names.append(f"{name} ({counts[name]})" if name and counts[name] > 1 else name)
     return names
 
 
-def _name_cells(
+def _iter_rows(
     table: Table, header: Sequence[str], body: Sequence[Line], keep: Mapping[str, Collection[str]], has_header: bool
 ) -> Iterator[tuple[int, Cells]]:
-    """Yield the cells by column. Below a repeated header, as in tables pasted together, its order holds.
+    """Yield each row's number and its cells by column name. A repeated header sets the column order below it.
 
-    Unless the table surely ``has_header``, its first line may be a row, and rows that resemble it are no headers.
+    Headers repeat in tables that were pasted together. Unless the table is known to have a header (``has_header``), its
+    first line may be data, so rows that resemble it are not treated as headers.
     """
     names = first_names = _name_columns(table, header)
     first_keys = [column_key(column) for column in header]
     name_of_key = {key: name for key, name in zip(first_keys, names, strict=True) if key}
-    used = list(table.found.values()) or table.header
-    used_keys = set(map(column_key, used))
-    header_words = {spell(column) for column in used for spell in (str, str.lower, str.upper, str.title)}
-    empty = dict.fromkeys(filter(None, names) if len(names) <= WIDE else table.found, "")
+    used_columns = list(table.found.values()) or table.header
+    used_keys = set(map(column_key, used_columns))
+    header_spellings = {spell(column) for column in used_columns for spell in (str, str.lower, str.upper, str.title)}
+    empty_row = dict.fromkeys(filter(None, names) if len(names) <= WIDE_TABLE_COLUMNS else table.found, "")
     for number, cells in body:
-        if has_header and not header_words.isdisjoint(cells):
+        if has_header and not header_spellings.isdisjoint(cells):
             keys = [column_key(cell) for cell in cells]
             if used_keys.issubset(keys):
                 names = first_names if keys == first_keys else [name_of_key.get(key, "") for key in keys]
@@ -244,7 +251,7 @@ def _name_cells(
                     "the same columns."
                 )
         check_width(table.path, len(names), number, cells)
-        row = empty | {
+        row = empty_row | {
             name: "" if cell in _UNKNOWN and cell not in keep.get(name, ()) else cell
             for name, cell in zip(names, cells, strict=False)
             if name
@@ -254,7 +261,7 @@ def _name_cells(
 
 
 def check_width(path: Path, columns: int, number: int, cells: Sequence[str]) -> None:
-    """Refuse a row with more cells than there are columns."""
+    """Raise a `DataError` for a row with more cells than there are columns."""
     if len(cells) > columns and any(cells[columns:]):
         raise DataError(
             f"{path}, row {number}: {len(cells)} cells for {columns} columns. "
@@ -264,46 +271,55 @@ def check_width(path: Path, columns: int, number: int, cells: Sequence[str]) -> 
 
 def _note_unnamed_columns(table: Table, header: Sequence[str], body: Sequence[Line]) -> None:
     """Note the columns without a name that are mostly filled, and not with row numbers."""
-    filled: dict[int, list[str]] = {place: [] for place, name in enumerate(header) if not name}
-    for _, cells in body if filled else ():
-        for place, cell in enumerate(cells):
-            if cell and place in filled:
-                filled[place].append(cell)
+    cells_by_index: dict[int, list[str]] = {index: [] for index, name in enumerate(header) if not name}
+    if not cells_by_index:
+        return
+    for _, cells in body:
+        for index, cell in enumerate(cells):
+            if cell and index in cells_by_index:
+                cells_by_index[index].append(cell)
     unnamed = []
-    for place, cells in filled.items():
-        numbers_rows = all(map(str.isdecimal, cells)) and (place == 0 or len(set(cells)) == len(cells))
-        if 2 * len(cells) > len(body) and not numbers_rows:
-            unnamed.append(str(place + 1))
+    for index, cells in cells_by_index.items():
+        holds_row_numbers = all(map(str.isdecimal, cells)) and (index == 0 or len(set(cells)) == len(cells))
+        if 2 * len(cells) > len(body) and not holds_row_numbers:
+            unnamed.append(str(index + 1))
     if unnamed:
         table.notes.append(f"{table.path.name}: left out for lack of a name in the header: column {few(unnamed)}")
 
 
-def _find_split_numbers(path: Path, header: Sequence[str], body: Sequence[Line], place: int) -> list[int]:
+def _find_split_numbers(path: Path, header: Sequence[str], body: Sequence[Line], column_index: int) -> list[int]:
     """Return the rows in which a decimal comma without quotation marks seems to split the number of a column.
 
     There, a whole number is followed by digits in a column of comments or words, or in a row with a cell too many.
     """
-    followed = {number: cells for number, cells in body if any(cells[place + 1 : place + 2])}
-    split = [
+    cells_by_row = {number: cells for number, cells in body if any(cells[column_index + 1 : column_index + 2])}
+    split_rows = [
         row
-        for row, cells in followed.items()
-        if _WHOLE.fullmatch(cells[place]) and _DECIMALS.fullmatch(cells[place + 1])
+        for row, cells in cells_by_row.items()
+        if _INTEGER.fullmatch(cells[column_index]) and _DECIMALS.fullmatch(cells[column_index + 1])
     ]
-    if not split or place + 1 >= len(header):
+    if not split_rows or column_index + 1 >= len(header):
         return []
-    others = [followed[row][place + 1] for row in followed.keys() - split]
-    has_words = len(others) > 2 * len(split) and all(text[0].isalpha() for text in others) and max(map(len, others)) > 4
-    name = column_key(header[place + 1])
-    has_comments = _COMMENT.fullmatch(name) and (name or 2 * len(split) <= len(body))
+    other_neighbours = [cells_by_row[row][column_index + 1] for row in cells_by_row.keys() - split_rows]
+    has_words = (
+        len(other_neighbours) > 2 * len(split_rows)
+        and all(text[0].isalpha() for text in other_neighbours)
+        and max(map(len, other_neighbours)) > 4
+    )
+    next_column = column_key(header[column_index + 1])
+    has_comments = _COMMENT.fullmatch(next_column) and (next_column or 2 * len(split_rows) <= len(body))
     if not has_words and not has_comments:
         is_regular = 2 * sum(len(cells) == len(header) for _, cells in body) > len(body)
-        split = [row for row in split if is_regular and len(followed[row]) > len(header)]
-    is_comma = split and ",".join(followed[split[0]][place : place + 2]).encode() in path.read_bytes()
-    return split if is_comma else []
+        split_rows = [row for row in split_rows if is_regular and len(cells_by_row[row]) > len(header)]
+    is_comma = (
+        split_rows
+        and ",".join(cells_by_row[split_rows[0]][column_index : column_index + 2]).encode() in path.read_bytes()
+    )
+    return split_rows if is_comma else []
 
 
-def _empty_errors(table: Table) -> None:
-    """Make spreadsheet errors unknown. In a column that was asked for they are noted, and a formula is refused."""
+def _clear_error_cells(table: Table) -> None:
+    """Empty the cells with spreadsheet errors. In a requested column they get a note, and a formula is an error."""
     errors: dict[str, dict[int, str]] = {}
     for number, row in table.rows:
         for name, cell in row.items():
@@ -317,5 +333,5 @@ def _empty_errors(table: Table) -> None:
                 )
     for name, cells in errors.items():
         if name in table.found:
-            shown = listed(sorted(set(cells.values())))
-            table.column(name).note(f"{rows_named(cells)} with the spreadsheet error {shown} taken for unknown")
+            quoted_errors = listed(sorted(set(cells.values())))
+            table.column(name).note(f"{rows_named(cells)} with the spreadsheet error {quoted_errors} taken for unknown")

@@ -1,4 +1,4 @@
-"""The text of a table's file and of its cells."""
+"""Decode a table file, detecting its character encoding, and clean the text of its cells."""
 
 import codecs
 import json
@@ -22,9 +22,10 @@ _BLANK = (
 _QUOTES = {"'": "'", "‘": "’", "’": "’", "“": "”", "”": "”", "„": "“”", "«": "»"}
 _WESTERN = {"cp1252": "Windows-1252", "mac_roman": "Mac Roman", "cp850": "DOS 850", "cp1250": "Windows-1250"}
 _OTHER_SCRIPTS = ["cp1251", "cp1253", "cp1255", "cp1256", "cp874", "cp932", "cp949", "cp950", "gb18030"]
+# How strongly each accented letter suggests that an encoding is right.
 _LETTERS = dict.fromkeys("äöüßéèêàâçñáíóúãõåæøôîïëùûœ", 1.0) | dict.fromkeys("ìòšžčćłąęśźżńřěůőűășşţ", 0.8)
 _SIGNS = "\u00a0°µ±²³×–—‘’“”„€"
-_SAMPLE = 1 << 16
+_SAMPLE_BYTES = 1 << 16
 
 
 def clean(cell: str) -> str:
@@ -40,10 +41,10 @@ def clean(cell: str) -> str:
 
 
 def check_size(path: Path, rows: int = 0, columns: int = 0) -> None:
-    """Refuse a table that is larger than the limits allow."""
-    for count, most, what in ((rows, limits.TABLE_ROWS, "rows"), (columns, limits.TABLE_COLUMNS, "columns")):
-        if count > most:
-            raise DataError(f"{path} has more than {most:,} {what}, which is the limit. Keep only those you need.")
+    """Raise a `DataError` for a table that is larger than the limits allow."""
+    for count, limit, noun in ((rows, limits.TABLE_ROWS, "rows"), (columns, limits.TABLE_COLUMNS, "columns")):
+        if count > limit:
+            raise DataError(f"{path} has more than {limit:,} {noun}, which is the limit. Keep only those you need.")
 
 
 def read_label_file(path: Path, notes: list[Note] | None = None) -> str:
@@ -60,8 +61,9 @@ def decode(path: Path, data: bytes, notes: list[Note]) -> str:
     """
     check_size(path, rows=max(data.count(b"\n"), data.count(b"\r")) - 1)
     encoding = json.detect_encoding(data)  # UTF-8, -16 or -32, with or without a byte order mark
-    surplus = data[1:_SAMPLE:2].count(0) - data[:_SAMPLE:2].count(0)
-    if encoding == "utf-8" and 4 * abs(surplus) > len(data[:_SAMPLE]):  # it only sees UTF-16 that begins with ASCII
+    # That detects UTF-16 without a mark only if it begins with ASCII, so compare the zeros at odd and even offsets.
+    surplus = data[1:_SAMPLE_BYTES:2].count(0) - data[:_SAMPLE_BYTES:2].count(0)
+    if encoding == "utf-8" and 4 * abs(surplus) > len(data[:_SAMPLE_BYTES]):
         encoding = "utf-16-le" if surplus > 0 else "utf-16-be"
     try:
         text = data.decode(encoding).rstrip("\0")
@@ -76,14 +78,14 @@ def decode(path: Path, data: bytes, notes: list[Note]) -> str:
 def _decode_code_page(path: Path, data: bytes, notes: list[Note]) -> str:
     """Decode what is not UTF-8. No byte is replaced: two names that differ in such a byte would become one."""
     lines = data.splitlines(keepends=True)
-    texts = [_utf8(line) for line in lines]
+    texts = [_try_decode_utf8(line) for line in lines]
     encoding = _guess_code_page(b"".join(line for line, text in zip(lines, texts, strict=True) if text is None))
-    said = f"{path.name} is not in UTF-8 and was read as {_WESTERN.get(encoding, encoding)}"
+    message = f"{path.name} is not in UTF-8 and was read as {_WESTERN.get(encoding, encoding)}"
     if any(text and not text.isascii() for text in texts):
-        doubt = f"{said}, but some rows look like UTF-8: check that no patient or class is read in two spellings"
-        notes.append(Remark("doubt", doubt))
+        warning = f"{message}, but some rows look like UTF-8: check that no patient or class is read in two spellings"
+        notes.append(Remark("doubt", warning))
     else:
-        notes.append(Remark("note", f"{said}: if letters look wrong, save it as CSV UTF-8"))
+        notes.append(Remark("note", f"{message}: if letters look wrong, save it as CSV UTF-8"))
     if encoding in _WESTERN:  # rows may have been appended in UTF-8
         return "".join(text or line.decode(encoding) for line, text in zip(lines, texts, strict=True))
     try:
@@ -95,7 +97,7 @@ def _decode_code_page(path: Path, data: bytes, notes: list[Note]) -> str:
 
 def _guess_code_page(data: bytes) -> str:
     """Return the encoding of some lines: by charset-normalizer if whole words lie beyond ASCII, else by the accents."""
-    sample = b"".join(data.splitlines(keepends=True)[:500])[:_SAMPLE]
+    sample = b"".join(data.splitlines(keepends=True)[:500])[:_SAMPLE_BYTES]
     runs = re.findall(rb"[\x80-\xff](?:[\x40-\x7e]?[\x80-\xff])*", sample)
     if 2 * sum(len(run) for run in runs if len(run) > 3) > sum(map(len, runs)):
         from charset_normalizer import from_bytes
@@ -103,12 +105,12 @@ def _guess_code_page(data: bytes) -> str:
         cells = (cell for cell in re.split(rb'[,;"\t\r\n]', sample) if not cell.isascii())
         if best := from_bytes(b" ".join(cells), cp_isolation=_OTHER_SCRIPTS).best():
             return best.encoding
-    # Of 360 tables in Windows-1252 and Mac Roman, charset-normalizer reads 129 rightly, and this score 355.
+    # Of 360 tables in Windows-1252 and Mac Roman, charset-normalizer gets 129 right, and this score 355.
     possible = [name for name in _WESTERN if "\ufffd" not in data.decode(name, "replace")]
     return max(possible, key=lambda name: _score_accents(sample.decode(name)))
 
 
-def _utf8(line: bytes) -> str | None:
+def _try_decode_utf8(line: bytes) -> str | None:
     try:
         return line.decode()
     except UnicodeDecodeError:
@@ -116,7 +118,7 @@ def _utf8(line: bytes) -> str | None:
 
 
 def _score_accents(text: str) -> float:
-    """Score how usual the characters beyond ASCII are where they stand."""
+    """Score how plausible the non-ASCII characters of a text are, given their neighbours."""
     score = 0.0
     for before, char, after in zip(f" {text}", text, f"{text[1:]} ", strict=False):
         if char.isascii():

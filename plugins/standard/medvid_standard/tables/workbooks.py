@@ -1,4 +1,4 @@
-"""Excel workbooks, read as the text that their cells stand for.
+"""Reader of Excel workbooks (Office Open XML), which converts every cell to text.
 
 The sheets are parsed here. openpyxl's streaming reader omits merged cells and hidden rows, its other reader builds
 every cell that a sheet claims, and both fail on Strict Open XML and on the loose styles that instruments write.
@@ -26,9 +26,10 @@ from medvid_standard import limits
 from medvid_standard.tables.text import Line, check_size, clean
 
 UNCALCULATED = "=(formula)"
-"""Stands for a formula whose result the file does not hold."""
+"""The placeholder for a formula whose result the file does not hold."""
 
-_SMALL, _MOST_PACKED = 1 << 24, 100  # tables are packed to about a tenth of their size
+_ALWAYS_ALLOWED_SIZE = 1 << 24  # sizes up to this, in bytes or cells, are always accepted
+_MAX_EXPANSION = 100  # above that, the limit of the compression ratio; that of real tables is about 10
 _TRUE = ("1", "true")
 
 
@@ -44,15 +45,15 @@ class Sheet:
 
 @dataclass(frozen=True)
 class _Style:
-    """What a cell's format says about its value; ``form`` is the number format without its literal text."""
+    """The parts of a cell's style that affect its value; ``number_format`` is without its literal text."""
 
-    form: str = ""
-    date: bool = False
+    number_format: str = ""
+    is_date: bool = False
     duration: bool = False
     struck: bool = False
 
 
-def sheets(path: Path, data: bytes) -> list[Sheet]:
+def read_sheets(path: Path, data: bytes) -> list[Sheet]:
     """Return the visible sheets of a workbook.
 
     Raises:
@@ -61,11 +62,11 @@ def sheets(path: Path, data: bytes) -> list[Sheet]:
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             size = sum(part.file_size for part in archive.infolist())
-            limit = min(limits.TABLE_BYTES, max(_SMALL, _MOST_PACKED * len(data)))
+            limit = min(limits.TABLE_BYTES, max(_ALWAYS_ALLOWED_SIZE, _MAX_EXPANSION * len(data)))
             limits.check_bytes(f"What {path} unpacks to", size, limit, "Save the sheet as CSV.")
             if "xl/workbook.xml" not in archive.namelist():
                 raise DataError(f"{path} is not an Excel workbook that medvid reads. Save it as .xlsx or CSV.")
-            return list(_Book(path, archive).sheets())
+            return list(_Workbook(path, archive).sheets())
     except (zipfile.BadZipFile, zlib.error, ParseError, EOFError, LookupError, RuntimeError, ValueError) as error:
         raise_if_unavailable(error, str(path))
         raise DataError(
@@ -73,28 +74,32 @@ def sheets(path: Path, data: bytes) -> list[Sheet]:
         ) from error
 
 
-class _Book:
+class _Workbook:
     """An open workbook, with the texts and styles that its sheets share."""
 
     def __init__(self, path: Path, archive: zipfile.ZipFile) -> None:
-        self._path, self._archive = path, archive
-        self._root = parse(archive.open("xl/workbook.xml")).getroot()  # in pieces: the declared size may be false
-        links = parse(archive.open("xl/_rels/workbook.xml.rels")).getroot()
+        self._path = path
+        self._archive = archive
+        self._root = parse(archive.open("xl/workbook.xml")).getroot()  # in chunks: the declared size may be false
+        relationships = parse(archive.open("xl/_rels/workbook.xml.rels")).getroot()
         self._parts = {
-            link.get("Id"): posixpath.normpath(posixpath.join("/xl", link.attrib["Target"]))[1:] for link in links
+            link.get("Id"): posixpath.normpath(posixpath.join("/xl", link.attrib["Target"]))[1:]
+            for link in relationships
         }
-        kinds = {link.attrib["Type"].rpartition("/")[2]: self._parts[link.get("Id")] for link in links}
-        kinds = {kind: part for kind, part in kinds.items() if part in archive.namelist()}
-        items = self._elements(kinds["sharedStrings"], "si") if "sharedStrings" in kinds else ()
-        self._strings = [_string(item) for item in items]
-        self._styles = _styles(parse(archive.open(kinds["styles"])).getroot()) if "styles" in kinds else {}
+        part_by_type = {link.attrib["Type"].rpartition("/")[2]: self._parts[link.get("Id")] for link in relationships}
+        part_by_type = {kind: part for kind, part in part_by_type.items() if part in archive.namelist()}
+        items = self._iter_elements(part_by_type["sharedStrings"], "si") if "sharedStrings" in part_by_type else ()
+        self._strings = [_read_string(item) for item in items]
+        self._styles = (
+            _read_styles(parse(archive.open(part_by_type["styles"])).getroot()) if "styles" in part_by_type else {}
+        )
         self._epoch = MAC_EPOCH if self._is_set("workbookPr", "date1904") else WINDOWS_EPOCH
         self._recalculate = self._is_set("calcPr", "fullCalcOnLoad")
 
     def _is_set(self, tag: str, name: str) -> bool:
         return any(element.get(name) in _TRUE for element in self._root.iterfind(f"{{*}}{tag}"))
 
-    def _elements(self, part: str, *tags: str) -> Iterator[Element]:
+    def _iter_elements(self, part: str, *tags: str) -> Iterator[Element]:
         """Yield the elements with these tags, without holding the whole part in memory."""
         with self._archive.open(part) as source:
             for _, element in iterparse(source):
@@ -107,54 +112,61 @@ class _Book:
         for sheet in self._root.iterfind("{*}sheets/{*}sheet"):
             link = next((value for name, value in sheet.items() if name.endswith("}id")), "")
             if sheet.get("state", "visible") == "visible" and link in self._parts:
-                yield self._sheet(sheet.get("name", ""), self._parts[link])
+                yield self._read_sheet(sheet.get("name", ""), self._parts[link])
 
-    def _sheet(self, name: str, part: str) -> Sheet:
+    def _read_sheet(self, name: str, part: str) -> Sheet:
         """Read the cells that exist, whatever size the sheet claims."""
-        sheet, number = Sheet(name), 0
+        sheet = Sheet(name)
+        number = 0
         rows: dict[int, dict[int, str]] = {}
-        merged = []
-        for element in self._elements(part, "row", "mergeCell"):
+        merged_ranges = []
+        for element in self._iter_elements(part, "row", "mergeCell"):
             if "ref" in element.attrib:
-                merged.append(range_boundaries(element.attrib["ref"]))
+                merged_ranges.append(range_boundaries(element.attrib["ref"]))
                 continue
             check_size(self._path, len(rows), len(element))
             number = int(element.get("r", number + 1))
-            cells, struck = self._cells(element)
+            cells, is_struck = self._read_row(element)
             if cells:
                 rows[number] = cells
-                sheet.hidden.extend([number] * (element.get("hidden") in _TRUE))
-                sheet.struck.extend([number] * struck)
+                if element.get("hidden") in _TRUE:
+                    sheet.hidden.append(number)
+                if is_struck:
+                    sheet.struck.append(number)
         numbers = sorted(rows)
-        for left, top, _, bottom in merged:
+        for left, top, _, bottom in merged_ranges:  # a merged cell's text is repeated in each of its rows
             if text := rows.get(top, {}).get(left, ""):
-                for place in range(bisect.bisect(numbers, top), bisect.bisect(numbers, bottom)):
-                    rows[numbers[place]][left] = text
+                for index in range(bisect.bisect(numbers, top), bisect.bisect(numbers, bottom)):
+                    rows[numbers[index]][left] = text
         columns = sorted({column for row in rows.values() for column in row})
-        if len(columns) * len(rows) > max(_SMALL, _MOST_PACKED * sum(map(len, rows.values()))):
+        if len(columns) * len(rows) > max(_ALWAYS_ALLOWED_SIZE, _MAX_EXPANSION * sum(map(len, rows.values()))):
             raise DataError(f"{self._path} has a few cells spread over {len(columns):,} columns. Keep only the table.")
         sheet.lines.extend((number, [rows[number].get(column, "") for column in columns]) for number in numbers)
         return sheet
 
-    def _cells(self, row: Element) -> tuple[dict[int, str], bool]:
-        """The texts of a row by column, and whether any is struck out."""
-        cells, column, struck, plain = {}, 0, False, _Style()
+    def _read_row(self, row: Element) -> tuple[dict[int, str], bool]:
+        """Return the texts of a row by column, and whether any is struck out."""
+        cells = {}
+        column = 0
+        is_struck = False
+        default_style = _Style()
         for cell in row:
             letters = cell.get("r", "").rstrip("0123456789")
             column = column_index_from_string(letters) if letters else column + 1
-            style = self._styles.get(cell.get("s", "0"), plain)
-            if len(cell) and (text := self._text(cell, style)):
+            style = self._styles.get(cell.get("s", "0"), default_style)
+            if len(cell) and (text := self._read_cell(cell, style)):
                 cells[column] = text
-                struck |= style.struck
-        return cells, struck
+                is_struck |= style.struck
+        return cells, is_struck
 
-    def _text(self, cell: Element, style: _Style) -> str:
-        inside = {child.tag.rpartition("}")[2]: child for child in cell}
-        kind, value = cell.get("t", "n"), (inside["v"].text or "") if "v" in inside else ""
-        if "is" in inside:
-            return _string(inside["is"])
-        # XlsxWriter stores 0 for every result, and asks for a recalculation
-        if "f" in inside and ((not value and kind != "str") or (self._recalculate and value == "0")):
+    def _read_cell(self, cell: Element, style: _Style) -> str:
+        children = {child.tag.rpartition("}")[2]: child for child in cell}
+        kind = cell.get("t", "n")  # s: shared string, b: boolean, d: date, n: number
+        value = (children["v"].text or "") if "v" in children else ""
+        if "is" in children:
+            return _read_string(children["is"])
+        # XlsxWriter stores 0 for every result, and sets the flag for a recalculation.
+        if "f" in children and ((not value and kind != "str") or (self._recalculate and value == "0")):
             return UNCALCULATED
         if not value:
             return ""
@@ -163,19 +175,19 @@ class _Book:
         if kind == "b":
             return "TRUE" if value in _TRUE else "FALSE"
         if kind == "d":
-            return _moment(from_ISO8601(value))
+            return _format_date_time(from_ISO8601(value))
         if kind != "n":
             return clean(unescape(value))
-        if not style.date:
-            return _number(float(value), style.form)
+        if not style.is_date:
+            return _format_number(float(value), style.number_format)
         try:
-            return _moment(from_excel(float(value), self._epoch, style.duration))
+            return _format_date_time(from_excel(float(value), self._epoch, style.duration))
         except OverflowError, ValueError:
             return "#####"  # as the sheet shows a date outside the calendar
 
 
-def _string(item: Element) -> str:
-    """The text of a string, which may consist of runs; phonetic guides are not part of it."""
+def _read_string(item: Element) -> str:
+    """Return the text of a string, which may consist of runs; phonetic guides are not part of it."""
     runs = (*item.iterfind("{*}t"), *item.iterfind("{*}r/{*}t"))
     return clean(unescape("".join(run.text or "" for run in runs)))
 
@@ -184,35 +196,40 @@ _LOCAL_FORMATS = dict.fromkeys((*range(27, 37), *range(50, 59), *range(71, 82)),
 """Built-in dates and times of East Asian and Thai Excel, which files name only by number (ECMA-376, 18.8.30)."""
 
 
-def _styles(root: Element) -> dict[str, _Style]:
-    """The styles by the number with which cells name them."""
-    forms = {str(number): form for number, form in (BUILTIN_FORMATS | _LOCAL_FORMATS).items()}
-    forms |= {each.get("numFmtId", ""): each.get("formatCode", "") for each in root.iterfind("{*}numFmts/{*}numFmt")}
-    struck = {
+def _read_styles(root: Element) -> dict[str, _Style]:
+    """Return the cell styles by their index, which is the ``s`` attribute of cells."""
+    format_by_id = {str(number): form for number, form in (BUILTIN_FORMATS | _LOCAL_FORMATS).items()}
+    format_by_id |= {
+        element.get("numFmtId", ""): element.get("formatCode", "") for element in root.iterfind("{*}numFmts/{*}numFmt")
+    }
+    struck_font_ids = {
         str(number)
         for number, font in enumerate(root.iterfind("{*}fonts/{*}font"))
         if any(strike.get("val", "1") in _TRUE for strike in font.iterfind("{*}strike"))
     }
     styles = {}
     for number, style in enumerate(root.iterfind("{*}cellXfs/{*}xf")):
-        form = forms.get(style.get("numFmtId", "0"), "")
-        bare = re.sub(r'"[^"]*"|\\.', "", form)
+        number_format = format_by_id.get(style.get("numFmtId", "0"), "")
+        without_literals = re.sub(r'"[^"]*"|\\.', "", number_format)
         styles[str(number)] = _Style(
-            bare, is_date_format(form), is_timedelta_format(form), style.get("fontId") in struck
+            without_literals,
+            is_date_format(number_format),
+            is_timedelta_format(number_format),
+            style.get("fontId") in struck_font_ids,
         )
     return styles
 
 
-def _number(value: float, form: str) -> str:
-    """A number with all its digits; percentages and ids with leading zeros are written as the sheet shows them."""
-    if "%" in form:
+def _format_number(value: float, number_format: str) -> str:
+    """Return a number with all its digits; percentages and ids with leading zeros are written as displayed."""
+    if "%" in number_format:
         return f"{value * 100:.15g}%"
     if value.is_integer() and abs(value) < 1e15:
-        return str(int(value)).zfill(len(form) if set(form) == {"0"} else 0)
+        return str(int(value)).zfill(len(number_format) if set(number_format) == {"0"} else 0)
     return f"{value:.15g}"
 
 
-def _moment(value: datetime.date | datetime.time | datetime.timedelta) -> str:
+def _format_date_time(value: datetime.date | datetime.time | datetime.timedelta) -> str:
     if isinstance(value, datetime.timedelta):
         minutes, seconds = divmod(value.total_seconds(), 60)
         return f"{minutes // 60:02.0f}:{minutes % 60:02.0f}:{seconds:06.3f}".removesuffix(".000")

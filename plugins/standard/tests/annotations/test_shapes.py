@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from matplotlib.path import Path
 
-from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Mask, Polygon, between
+from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Mask, Polygon, interpolate_geometry
 
 SIZE = (20, 30)
 CENTRES = np.stack(np.meshgrid(np.arange(30) + 0.5, np.arange(20) + 0.5), -1).reshape(-1, 2)
@@ -44,10 +44,10 @@ def test_a_mask_is_cut_off_at_the_edge(top, left, count):
 
 
 def test_shapes_between_keyframes_move_linearly_and_turn_the_shorter_way():
-    assert between(Box(0, 0, 4, 4, 350), Box(4, 8, 8, 20, 30), 0.5) == Box(2, 4, 6, 12, 10)
-    assert between(Clicks(((0, 0),)), Clicks(((4, 8),)), 0.25) == Clicks(((1, 2),))
+    assert interpolate_geometry(Box(0, 0, 4, 4, 350), Box(4, 8, 8, 20, 30), 0.5) == Box(2, 4, 6, 12, 10)
+    assert interpolate_geometry(Clicks(((0, 0),)), Clicks(((4, 8),)), 0.25) == Clicks(((1, 2),))
     square = Polygon(((0, 0), (8, 0), (8, 8), (0, 8)))
-    assert between(square, Polygon(((4, 2), (12, 2), (12, 10), (4, 10))), 0.5).points == (
+    assert interpolate_geometry(square, Polygon(((4, 2), (12, 2), (12, 10), (4, 10))), 0.5).points == (
         (2, 1),
         (10, 1),
         (10, 9),
@@ -55,4 +55,4 @@ def test_shapes_between_keyframes_move_linearly_and_turn_the_shorter_way():
     )
     finer = Polygon(((10, 0), (13, 0), (18, 0), (18, 8), (10, 8), (10, 3)))
     for share, same in ((0, square), (1, finer)):
-        assert np.array_equal(between(square, finer, share).pixels(SIZE), same.pixels(SIZE))
+        assert np.array_equal(interpolate_geometry(square, finer, share).pixels(SIZE), same.pixels(SIZE))
