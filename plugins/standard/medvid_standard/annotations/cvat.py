@@ -23,7 +23,7 @@ from medvid.media.formats import stem
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
-from medvid_standard.annotations.cvat_xml import NO_OBJECT, geometry_of, iter_top_elements, origin_of
+from medvid_standard.annotations.cvat_xml import NO_OBJECT, iter_top_elements, read_geometry, read_origin
 from medvid_standard.annotations.drawings import Drawing, Tag
 from medvid_standard.annotations.files import AnnotationFile, report_damage_in
 from medvid_standard.annotations.shapes import Mask, Shape, Size, interpolate_geometry
@@ -234,12 +234,12 @@ def _read_tasks(meta: Element) -> dict[str, _Task]:
 
 def _read_track(file: AnnotationFile, track: Element, task: _Task) -> list[_FrameShape]:
     frame_shapes = []
-    track_origin = origin_of(track)
+    track_origin = read_origin(track)
     for element in track:
         if element.tag == "attribute":
             continue
         with report_damage_in(file, f"frame {element.get('frame')}, the {element.tag} of track {track.get('id')}"):
-            if (geometry := geometry_of(element)) is None:
+            if (geometry := read_geometry(element)) is None:
                 task.notes[_describe_skipped_shape(element, track.get("label"))] = None
                 continue
             is_keyframe = element.get("keyframe", "1") == "1"
@@ -270,15 +270,15 @@ def _read_image(file: AnnotationFile, image: Element, task: _Task) -> Drawing | 
     for element in image:
         with report_damage_in(file, f"{location}, a {element.tag} on {name}"):
             if element.tag != "tag":
-                if (geometry := geometry_of(element)) is None:
+                if (geometry := read_geometry(element)) is None:
                     task.notes[_describe_skipped_shape(element, element.get("label"))] = None
                     continue
                 order = int(element.get("z_order", 0))
-                shape = Shape(element.attrib["label"], geometry, origin=origin_of(element), order=order)
+                shape = Shape(element.attrib["label"], geometry, origin=read_origin(element), order=order)
                 frame_shapes.append(_FrameShape(frame, shape))
             elif _means_empty(element.attrib["label"]):
-                empty_tags_by_model.append(origin_of(element) == "model")
-            elif origin_of(element) == "model":
+                empty_tags_by_model.append(read_origin(element) == "model")
+            elif read_origin(element) == "model":
                 task.notes[_MODEL_TAGS_SKIPPED] = None
             else:
                 tags.append(element.attrib["label"])

@@ -53,30 +53,32 @@ def iter_top_elements(file: AnnotationFile) -> Iterator[Element]:
             try:
                 parser.Parse(block, not block)
             except (expat.ExpatError, LookupError, ValueError) as error:  # the latter two for encodings
-                frame = next(filter(None, map(_frame_of, reversed([*closed_elements, *open_elements]))), last_frame)
+                frame = next(
+                    filter(None, map(_last_frame_in, reversed([*closed_elements, *open_elements]))), last_frame
+                )
                 location = f" near frame {frame}" if frame else ""
                 raise DataError(f"{file} is damaged{location}: {error}. Export it again.") from error
-            last_frame = next(filter(None, map(_frame_of, reversed(closed_elements))), last_frame)
+            last_frame = next(filter(None, map(_last_frame_in, reversed(closed_elements))), last_frame)
             yield from closed_elements
             closed_elements.clear()
             if not block:
                 return
 
 
-def _frame_of(element: Element) -> str:
+def _last_frame_in(element: Element) -> str:
     """Return the last frame that an element names; empty if there is none."""
     if element.tag == "track" and len(element):
         element = element[-1]
     return element.get("id" if element.tag == "image" else "frame", "")
 
 
-def origin_of(element: Element) -> Origin:
+def read_origin(element: Element) -> Origin:
     """Return who made a shape or track. Editing turns ``auto`` into ``semi-auto``, and ``file`` into ``manual``."""
     source = element.get("source")
     return "model" if source == "auto" or (source == "file" and element.get("group_id") == MODEL_GROUP) else "drawn"
 
 
-def geometry_of(element: Element) -> Geometry | None:
+def read_geometry(element: Element) -> Geometry | None:
     """Return the shape of an element; None for lines, cuboids and skeletons, which enclose no pixels.
 
     Raises:

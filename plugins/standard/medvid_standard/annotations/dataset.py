@@ -23,7 +23,7 @@ from medvid_standard.annotations.landmarks import WHAT_LANDMARKS_ARE, add_landma
 from medvid_standard.annotations.tags import add_labels
 from medvid_standard.annotations.videos import (
     AnnotatedVideo,
-    folder_of,
+    find_video_folder,
     holds_annotations,
     list_videos,
     read_annotated_videos,
@@ -253,7 +253,7 @@ def _inherit_settings(root: Path, config: AnnotationsConfig, new_data: NewData) 
 
 def _assign_patients(cases: Sequence[Case], listing: Listing) -> list[Case]:
     """Apply ``cases.csv`` to the cases. Their splits are kept only if all have one and no patient is in two."""
-    folder = listing.root if listing.root.is_dir() else folder_of(listing.root)
+    folder = listing.root if listing.root.is_dir() else find_video_folder(listing.root)
     table = read_cases(folder, [*(case.case_id for case in cases), *listing.skipped], listing.notes)
     assigned = [apply_case_row(case, table.get(case.case_id, {})) for case in cases]
     splits = {case.split for case in assigned}

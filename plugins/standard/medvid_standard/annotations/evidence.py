@@ -116,15 +116,15 @@ class _NearestFrames:
 
     Attributes:
         frames: the nearest frame [N].
-        best: the distance from it [N].
+        best_distances: the distance from it [N].
         second: the distance from the next best frame [N].
-        named: the distance from the frame with the image's number, if numbers count from 0 and from 1 [2,N].
+        numbered_distances: the distance from the frame with the image's number, counted from 0 and from 1 [2,N].
     """
 
     frames: Array
-    best: Array
+    best_distances: Array
     second: Array
-    named: Array
+    numbered_distances: Array
 
     @classmethod
     def search(cls, thumbnails: Array, numbers: Array, case: Case, frames: Sequence[int]) -> _NearestFrames:
@@ -133,9 +133,9 @@ class _NearestFrames:
         count = len(thumbnails)
         squared_norms = np.square(thumbnails).sum(1)
         nearest = np.zeros(count, int)
-        best = np.full(count, np.inf)
-        second = np.full(count, np.inf)
-        named = np.full((2, count), np.inf)
+        best_distances = np.full(count, np.inf)
+        second_distances = np.full(count, np.inf)
+        numbered_distances = np.full((2, count), np.inf)
         for chunk in portions(source, frames):
             for frame, pixels in zip(chunk, read_images(source, chunk), strict=True):
                 thumbnail = _make_thumbnail(Image.fromarray(pixels))
@@ -143,25 +143,29 @@ class _NearestFrames:
                     np.maximum(0, squared_norms - 2 * thumbnails @ thumbnail + thumbnail @ thumbnail)
                     / THUMBNAIL_SIDE**2
                 )
-                wins_tie = (distances == best) & (abs(frame - numbers) < abs(nearest - numbers))
-                is_nearer = (distances < best) | wins_tie
-                second = np.where(is_nearer, best, np.fmin(second, distances))
-                best[is_nearer] = distances[is_nearer]
+                wins_tie = (distances == best_distances) & (abs(frame - numbers) < abs(nearest - numbers))
+                is_nearer = (distances < best_distances) | wins_tie
+                second_distances = np.where(is_nearer, best_distances, np.fmin(second_distances, distances))
+                best_distances[is_nearer] = distances[is_nearer]
                 nearest[is_nearer] = frame
-                named = np.where([numbers == frame, numbers - 1 == frame], distances, named)
-        return cls(nearest, best, second, named)
+                numbered_distances = np.where([numbers == frame, numbers - 1 == frame], distances, numbered_distances)
+        return cls(nearest, best_distances, second_distances, numbered_distances)
 
     @property
     def are_matches(self) -> Array:
         """Whether each image is a copy of its nearest frame, or a poorer copy that fits no other frame as well."""
-        return (self.best <= COPY_DISTANCE) | ((self.best <= MAX_DISTANCE) & (2 * self.best <= self.second))
+        return (self.best_distances <= COPY_DISTANCE) | (
+            (self.best_distances <= MAX_DISTANCE) & (2 * self.best_distances <= self.second)
+        )
 
     def find_first_number(self) -> int | None:
         """Return 0 or 1 if every image shows the frame with its number, counted from there; else None."""
-        is_nearest = (self.named == self.best) & (self.best <= MAX_DISTANCE)
-        is_repeated = self.named <= np.minimum(1.5 * self.best, COPY_DISTANCE)  # the video shows that frame again
+        is_nearest = (self.numbered_distances == self.best_distances) & (self.best_distances <= MAX_DISTANCE)
+        is_repeated = self.numbered_distances <= np.minimum(
+            1.5 * self.best_distances, COPY_DISTANCE
+        )  # the video shows that frame again
         is_clear = self.are_matches.all() or len(set(self.frames.tolist())) > 2
-        first = int(self.named.sum(1).argmin())
+        first = int(self.numbered_distances.sum(1).argmin())
         return first if is_clear and (is_nearest | is_repeated)[first].all() else None
 
 

@@ -191,13 +191,13 @@ def _detect_format(file: AnnotationFile, stream: IO[bytes]) -> list[RecognisedFi
 def _read_keys(stream: IO[bytes]) -> Iterator[bytes]:
     """Yield the keys seen so far in a JSON file, whenever new ones appear. One long outline could fill a fixed head."""
     keys: set[bytes] = set()
-    rest = b""  # the end of the previous block, in case a key spans two
+    overlap = b""  # the end of the previous block, in case a key spans two
     while stream.tell() < limits.ANNOTATION_BYTES and len(keys) < _MAX_KEYS and (block := stream.read(HEAD_BYTES)):
-        text = rest + block.replace(b"\0", b"")  # editors on Windows may have saved it as UTF-16
+        text = overlap + block.replace(b"\0", b"")  # editors on Windows may have saved it as UTF-16
         if new_keys := set(_KEY.findall(text)) - keys:
             keys |= new_keys
             yield b"".join(keys)
-        rest = text[-100:]
+        overlap = text[-100:]
 
 
 @retry_reads

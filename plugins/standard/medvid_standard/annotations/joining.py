@@ -200,13 +200,13 @@ def _merge_frame(drawings: Sequence[Drawing], frame: int, case: Case, size: Size
     return tuple(itertools.chain.from_iterable(reversed(shape_lists)))
 
 
-def _describe_conflict(one: Drawing, other: Drawing, subject: str, case: Case) -> DataError:
+def _describe_conflict(drawing: Drawing, other: Drawing, subject: str, case: Case) -> DataError:
     conflict = f"say different things about {subject} of the video {case.case_id}"
-    if one.file == other.file and one.task != other.task:
+    if drawing.file == other.file and drawing.task != other.task:
         return DataError(
-            f"{one.file}: the tasks {one.task!r} and {other.task!r} {conflict}. Export one of the two tasks."
+            f"{drawing.file}: the tasks {drawing.task!r} and {other.task!r} {conflict}. Export one of the two tasks."
         )
-    first, second = (f"{drawing.file} {drawing.image}".strip() for drawing in (one, other))
+    first, second = (f"{drawing.file} {drawing.image}".strip() for drawing in (drawing, other))
     return DataError(f"{first} and {second} {conflict}. Remove one, or name the file to use with dataset.annotations.")
 
 

@@ -403,8 +403,12 @@ def _video_path(case: Case) -> str:
 def _split_path(text: str) -> PathParts:
     """Split a path of any system, or a URL."""
     text = unquote(text.partition("?")[0]) if "://" in text else text
-    parts = [part for part in re.split(r"[\\/]", unicodedata.normalize("NFC", text).casefold()) if part.strip(".")]
-    return (*parts[:-1], stem(Path(parts[-1])).removesuffix(".seq")) if parts else ()
+    components = [
+        component
+        for component in re.split(r"[\\/]", unicodedata.normalize("NFC", text).casefold())
+        if component.strip(".")
+    ]
+    return (*components[:-1], stem(Path(components[-1])).removesuffix(".seq")) if components else ()
 
 
 @functools.lru_cache(maxsize=1)

@@ -194,7 +194,7 @@ def holds_annotations(path: Path) -> bool:
     return path.is_file() and next(iter_annotation_files(path), None) is not None
 
 
-def folder_of(path: Path) -> Path:
+def find_video_folder(path: Path) -> Path:
     """Return where the videos of an annotation file are: in its folder or, if that has only such files, one above."""
     folder = path.parent
     has_no_media = not (list_folders(folder) or list_clips(folder, volumes=True) or list_files(folder, IMAGES))
@@ -207,7 +207,7 @@ def list_videos(path: Path, stills: Stills = None) -> Index:
     Raises:
         DataError: if there is none.
     """
-    root = folder_of(path) if holds_annotations(path) else path
+    root = find_video_folder(path) if holds_annotations(path) else path
     divide = functools.partial(_find_clips, root=root, stills=stills)
     is_frames = root.is_dir() and bool(list_files(root, IMAGES)) and not list_clips(root, volumes=True)
     try:
@@ -233,7 +233,7 @@ def list_videos(path: Path, stills: Stills = None) -> Index:
 
 
 def _find_clips(media: Media, root: Path, stills: Stills) -> list[Media]:
-    """Return the clips in a file or a folder of pictures. A DICOM Segmentation is an annotation, and holds none."""
+    """Return the clips in a file or a folder of images. A DICOM Segmentation is an annotation, and holds none."""
     if media.reader == "frames":
         return [divided_clip for clip in divide_folder(media) for divided_clip in divide_stills(clip, root, stills)]
     return [] if media.reader == "dicom" and is_segmentation(str(media.paths[0])) else [media]

@@ -371,8 +371,8 @@ def acquisition_times(frames: Sequence[Frame]) -> list[float | None]:
 
 def _varying_values(values: Sequence[float | None]) -> list[float]:
     """Return the values if they can serve as a time axis (all known, not all equal); else an empty list."""
-    known = [value for value in values if value is not None]
-    return known if len(known) == len(values) and len(set(known)) > 1 else []
+    known_values = [value for value in values if value is not None]
+    return known_values if len(known_values) == len(values) and len(set(known_values)) > 1 else []
 
 
 def _sort_frames(frames: Sequence[Frame], values: Sequence[float]) -> tuple[Frame, ...]:

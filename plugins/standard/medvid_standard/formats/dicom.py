@@ -39,8 +39,8 @@ from medvid_standard.formats.dicom_pixels import (
     Window,
     bits_stored,
     cine_window,
-    decoders_for,
     is_shown_as_stored,
+    list_decoders,
     make_rgb_converter,
     needs_window,
     rescale_frame,
@@ -185,7 +185,7 @@ def _read_header(path: str, size: int) -> _Header:
 def _read_cine_info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> CineInfo:
     if not is_at_pixel_data(file, dataset):
         raise DataError(f"The {_describe_file(path)} holds no pixels: it is truncated, or not an image. {REMEDY}")
-    decoders_for(dataset, _describe_file(path))
+    list_decoders(dataset, _describe_file(path))
     frames = _count_frames(dataset)
     num_stored = count_stored_frames(file, dataset, size, frames)
     if num_stored < frames:
@@ -248,16 +248,16 @@ def read(path: str, frames: Sequence[int]) -> Array:
     """Read frames as `read_as_recorded` does; in ultrasound, text outside the sector is blacked out.
 
     Raises:
-        DataError: as there, and as in `marks`.
+        DataError: as there, and as in `find_marks`.
     """
     images = read_as_recorded(path, frames)
     if not len(images):
         return images
-    burned_in = marks([path])
+    burned_in = find_marks([path])
     return burned_in.black_out(images) if burned_in else images
 
 
-def marks(paths: Sequence[str]) -> Marks | None:
+def find_marks(paths: Sequence[str]) -> Marks | None:
     """Return the burned-in annotations of a cine, given its file or those of its frames; None unless ultrasound.
 
     Raises:
@@ -278,7 +278,7 @@ def _find_marks(*files: FileVersion) -> Marks | None:
             return None
         regions = ultrasound.region_boxes(dataset, ultrasound.SECTORS)
         strips = ultrasound.region_boxes(dataset, ultrasound.STRIPS)
-    images = [read_windowed(path, looked_at(frames), window([first])) for path, _, _ in files]
+    images = [read_windowed(path, looked_at(frames), find_window([first])) for path, _, _ in files]
     same_size = [clip for clip in images if clip.shape == images[0].shape]
     return Marks.find(np.concatenate(same_size) if len(same_size) > 1 else same_size[0], regions, strips)
 
@@ -295,10 +295,10 @@ def read_as_recorded(path: str, frames: Sequence[int]) -> Array:
     Raises:
         DataError: also if the file does not say how to display its values.
     """
-    return read_windowed(path, frames, window([path]))
+    return read_windowed(path, frames, find_window([path]))
 
 
-def window(paths: Sequence[str], stored: Sequence[int] = ()) -> Window | None:
+def find_window(paths: Sequence[str], stored: Sequence[int] = ()) -> Window | None:
     """Return the grey window (VOI LUT) of a cine, given each frame's file and index in it, or its only file.
 
     For MR without a window in the header, the window is computed from the pixel values.
@@ -318,7 +318,7 @@ def _cached_window(first: FileVersion, paths: tuple[str, ...], stored: tuple[int
             return ((paths[0], index) for index in range(num_frames))
 
         rescales = (
-            header.rescale(header.frame_lookup(_parse_header(stat_dicom(path))[0], index))
+            header.read_rescale(header.frame_lookup(_parse_header(stat_dicom(path))[0], index))
             for path, index in locate_frames(num_described)
         )
         header_window = cine_window(dataset, stored[0] if stored else 0, rescales)

@@ -214,7 +214,7 @@ def _read_frame_fields(dataset: Dataset, stored: int, pointers: list[Any]) -> di
             or str(dataset.get("AcquisitionDateTime") or "")[8:]
         ),
         "repeats": tuple(str(value or "") for value in repeats),
-        "rescale": header.rescale(lookup),
+        "rescale": header.read_rescale(lookup),
     }
 
 

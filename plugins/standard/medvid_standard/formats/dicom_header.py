@@ -61,7 +61,7 @@ def text(dataset: Dataset, keyword: str) -> str:
         return ""
 
 
-def element(dataset: Dataset, keyword: str, group: str) -> Any:
+def find_element(dataset: Dataset, keyword: str, group: str) -> Any:
     """Return an element of the image, the shared functional groups, or those of the first frame; None without any."""
     if (value := dataset.get(keyword)) is not None:
         return value
@@ -159,7 +159,7 @@ def frame_lookup(dataset: Dataset, frame: int) -> Lookup:
     return lookup
 
 
-def rescale(lookup: Lookup) -> tuple[float, float]:
+def read_rescale(lookup: Lookup) -> tuple[float, float]:
     """Return the slope and intercept that turn the stored values of a frame into those that a window refers to."""
     slopes = numbers(lookup("RescaleSlope", "PixelValueTransformationSequence"))
     intercepts = numbers(lookup("RescaleIntercept", "PixelValueTransformationSequence"))
@@ -187,8 +187,8 @@ def read_timing(dataset: Dataset, frames: int) -> CineInfo:
         notes.append(f"the only frame rate is {_PLAYBACK}, which may not be that of the recording")
     notes += [
         f"{used_keyword} and {keyword} give different frame rates: {used_keyword} is used"
-        for keyword, (other, _) in timings.items()
-        if keyword != _PLAYBACK and abs(other - fps) > max(0.1 * fps, 1.0)  # CineRate is a whole number
+        for keyword, (other_fps, _) in timings.items()
+        if keyword != _PLAYBACK and abs(other_fps - fps) > max(0.1 * fps, 1.0)  # CineRate is a whole number
     ]
     warnings = tuple(notes) if frames > 1 else ()
     return CineInfo(frames, fps, times_s=times_s, notes=warnings, has_playback_rate=used_keyword == _PLAYBACK)

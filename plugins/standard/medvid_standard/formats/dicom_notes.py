@@ -22,7 +22,7 @@ def marks_of(case: Case) -> Marks | None:
     source = case.streams["video"]
     with suppress(DataError):  # reported when the case is read
         if _is_dicom(case):
-            return dicom.marks(
+            return dicom.find_marks(
                 list(dict.fromkeys(source.paths)) if source.reader == series.READER else source.paths[:1]
             )
     return None

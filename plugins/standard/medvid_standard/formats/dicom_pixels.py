@@ -32,7 +32,7 @@ _JPEG_12_BIT = "1.2.840.10008.1.2.4.51"
 _DECODERS = ("pydicom", "pillow", "pylibjpeg", "pyjpegls", "gdcm")  # in the same order everywhere: same pixels
 
 
-def decoders_for(dataset: Dataset, file_description: str) -> list[str]:
+def list_decoders(dataset: Dataset, file_description: str) -> list[str]:
     """Name the decoders that may read a file, the preferred one first; one empty name if pixels are not compressed.
 
     Raises:
@@ -119,7 +119,7 @@ class Window:
         return np.round(255 * fractions).astype(np.uint8)
 
 
-def window_of(dataset: Dataset, frame: int = 0) -> Window | None:
+def read_window(dataset: Dataset, frame: int = 0) -> Window | None:
     """Return the grey window of a file, else that of one of its stored frames; None if it has none."""
     lookup = header.frame_lookup(dataset, frame)
 
@@ -161,14 +161,14 @@ def cine_window(dataset: Dataset, frame: int, rescales: Iterable[tuple[float, fl
     if dataset.PhotometricInterpretation not in _GREY:
         return None
     if not is_shown_as_stored(dataset):
-        return window_of(dataset, frame)
+        return read_window(dataset, frame)
     distinct_rescales = set(rescales)
     if len(distinct_rescales) < 2:
         return None
     stored_range = (0, 2 ** bits_stored(dataset) - 1)
     ends = [slope * end + intercept for slope, intercept in distinct_rescales for end in stored_range]
     full_range = Window((min(ends) + max(ends)) / 2, max(ends) - min(ends), "LINEAR_EXACT")
-    return window_of(dataset, frame) or full_range
+    return read_window(dataset, frame) or full_range
 
 
 def make_rgb_converter(dataset: Dataset, file_description: str, window: Window | None) -> Callable[[Array, int], Array]:
@@ -257,7 +257,7 @@ def rescale_frame(pixels: Array, dataset: Dataset, frame: int) -> Array:
     if tables := lookup("ModalityLUTSequence", "PixelValueTransformationSequence"):
         count, first, _ = tables[0].LUTDescriptor
         return _look_up(_read_lut_entries(tables[0].LUTData, count, dataset), first, pixels)
-    slope, intercept = header.rescale(lookup)
+    slope, intercept = header.read_rescale(lookup)
     return pixels * slope + intercept
 
 

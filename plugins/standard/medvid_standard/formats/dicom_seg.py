@@ -16,7 +16,7 @@ from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_standard.formats import dicom, dicom_frames
 from medvid_standard.formats.dicom_header import numbers
-from medvid_standard.formats.dicom_pixels import decode_with_any, decoders_for
+from medvid_standard.formats.dicom_pixels import decode_with_any, list_decoders
 from medvid_standard.formats.planes import Plane, plane_of
 
 if TYPE_CHECKING:
@@ -216,7 +216,7 @@ def read_layers(path: str, frames: Sequence[int]) -> Iterator[Array]:
             ]
         else:
             read: Any = functools.partial(iter_pixels, dataset)
-            layers = list(decode_with_any(decoders_for(dataset, "DICOM file of masks"), read, frames))
+            layers = list(decode_with_any(list_decoders(dataset, "DICOM file of masks"), read, frames))
     yield from layers
 
 

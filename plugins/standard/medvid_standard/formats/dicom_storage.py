@@ -10,7 +10,7 @@ import numpy as np
 
 from medvid.media.files import MOST_DEFLATED
 from medvid_core.arrays import Array
-from medvid_standard.formats.dicom_pixels import decode_with_any, decoders_for
+from medvid_standard.formats.dicom_pixels import decode_with_any, list_decoders
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -72,7 +72,7 @@ def decode(path: str, start: int, dataset: Dataset, frames: Sequence[int], file_
     from pydicom.pixels.utils import iter_pixels
 
     syntax = dataset.file_meta.TransferSyntaxUID
-    decoders = decoders_for(dataset, file_description)
+    decoders = list_decoders(dataset, file_description)
     if syntax == DEFLATED:  # has to be read completely
         read = functools.partial(iter_pixels, dcmread(path))
     else:
@@ -110,7 +110,7 @@ def _iter_pixels_from_file(
 
 
 def ybr_to_rgb(pixels: Array) -> Array:
-    """Convert a picture from YBR_FULL (PS3.3 C.7.6.3.1.2), uint8 [H,W,3], with exactly pydicom's results.
+    """Convert an image from YBR_FULL (PS3.3 C.7.6.3.1.2), uint8 [H,W,3], with exactly pydicom's results.
 
     With pydicom's own conversion, a JPEG frame of 800 × 600 takes 12 ms to read, not 7; OpenCV's rounds differently.
     """

@@ -15,7 +15,7 @@ from medvid_core.data.readers import image_size, read_images
 
 
 @dataclass(frozen=True)
-class Part:
+class JoinedRecording:
     """One of several recordings.
 
     Attributes:
@@ -34,11 +34,13 @@ class Part:
 def join(sources: Sequence[Source], frames: Sequence[int]) -> Source:
     """Return the source that shows recordings, with ``frames`` frames each, one after another."""
     pairs = zip(sources, frames, strict=True)
-    parts = tuple(Part(source.reader, len(source.paths), count, source.options) for source, count in pairs)
+    recordings = tuple(
+        JoinedRecording(source.reader, len(source.paths), count, source.options) for source, count in pairs
+    )
     return Source(
         reader=f"{__name__}:read_joined",
         paths=tuple(path for source in sources for path in source.paths),
-        options=parts,
+        options=recordings,
     )
 
 
@@ -49,7 +51,7 @@ def read_joined(source: Source, frames: Sequence[int]) -> Array:
         DataError: a frame does not exist, or a file cannot be read; the text names it.
     """
     indices = np.asarray(frames, np.int64)
-    recordings: tuple[Part, ...] = source.options
+    recordings: tuple[JoinedRecording, ...] = source.options
     check_range(
         f"the history that starts with {source.paths[0]}",
         sorted(frames),
@@ -58,14 +60,14 @@ def read_joined(source: Source, frames: Sequence[int]) -> Array:
     height, width = image_size(_recording_source(source, 0))
     video = np.empty((len(indices), height, width, 3), np.uint8)
     first_frame = 0
-    for recording_index, part in enumerate(recordings):
-        positions = np.flatnonzero((indices >= first_frame) & (indices < first_frame + part.frames))
+    for recording_index, recording in enumerate(recordings):
+        positions = np.flatnonzero((indices >= first_frame) & (indices < first_frame + recording.frames))
         if len(positions):
             images = read_images(
                 _recording_source(source, recording_index), (indices[positions] - first_frame).tolist()
             )
             video[positions] = [_resize(image, height, width) for image in images]
-        first_frame += part.frames
+        first_frame += recording.frames
     return video
 
 
@@ -78,7 +80,7 @@ def _resize(image: Array, height: int, width: int) -> Array:
 
 def _recording_source(source: Source, index: int) -> Source:
     """Return one of the recordings."""
-    recordings: tuple[Part, ...] = source.options
-    start = sum(part.files for part in recordings[:index])
+    recordings: tuple[JoinedRecording, ...] = source.options
+    start = sum(recording.files for recording in recordings[:index])
     paths = source.paths[start : start + recordings[index].files]
     return replace(source, reader=recordings[index].reader, paths=paths, options=recordings[index].options)

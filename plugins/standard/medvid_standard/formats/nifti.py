@@ -290,7 +290,7 @@ def read_slices(path: str, slice_axis: int, positions: Sequence[tuple[int, int]]
     Args:
         path: the file.
         slice_axis: the axis that counts slices.
-        positions: slice and time of each picture.
+        positions: slice and time of each image.
     """
     with report_damage("NIfTI", path):
         volume = _volume(FileVersion.require(path, "NIfTI file"))

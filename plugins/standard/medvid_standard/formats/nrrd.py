@@ -34,7 +34,7 @@ _NAMED_AS_MASK = re.compile(r"[-_.](?:label(?:map)?s?|masks?|gt|seg(?:mentation)
 
 
 class Axes(NamedTuple):
-    """Which axes of a file count columns, rows and frames; ``time`` is None for a single picture."""
+    """Which axes of a file count columns, rows and frames; ``time`` is None for a single image."""
 
     x: int
     y: int

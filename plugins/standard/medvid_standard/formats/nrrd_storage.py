@@ -201,7 +201,9 @@ def _read_bytes(file_header: Header, offset: int, count: int) -> bytes:
             file.seek(file_header.start + offset)
             return file.read(count)
         seek_points = _seek_points(file_header)
-        cursor = max((mark for mark in seek_points if mark.unpacked <= offset), key=lambda mark: mark.unpacked).copy()
+        cursor = max(
+            (point for point in seek_points if point.unpacked <= offset), key=lambda point: point.unpacked
+        ).copy()
         cursor.skip(file, offset - cursor.unpacked)
         stored = b"".join(cursor.advance(file, count))
         seek_points[-1] = cursor

@@ -84,8 +84,8 @@ def _read_axis(header: Header, axis: int) -> Floats:
 def _find_mean_rate(header: Header, axis: int, unit: str) -> float | None:
     """Return the rate that follows from the first and the last index value of a sequence."""
     with suppress(KeyError, ValueError, ZeroDivisionError):
-        first, *others = map(float, header.fields[f"axis {axis} index values"].split())
-        return _as_rate(len(others) / ((others or [first])[-1] - first) / _SECONDS[unit])
+        first, *later_values = map(float, header.fields[f"axis {axis} index values"].split())
+        return _as_rate(len(later_values) / ((later_values or [first])[-1] - first) / _SECONDS[unit])
     return None
 
 
@@ -95,5 +95,5 @@ def _as_rate(fps: float) -> float | None:
 
 def _varies(times_s: Floats) -> bool:
     """Whether the times differ between frames, by a plausible amount. Converters write 0 for each frame."""
-    known = times_s[np.isfinite(times_s)]
-    return len(known) > 1 and 0 < float(known.max()) - float(known.min()) < _MAX_DURATION_S
+    known_times_s = times_s[np.isfinite(times_s)]
+    return len(known_times_s) > 1 and 0 < float(known_times_s.max()) - float(known_times_s.min()) < _MAX_DURATION_S

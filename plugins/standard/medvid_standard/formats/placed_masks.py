@@ -135,7 +135,7 @@ def read_pages(source: Source, frames: Sequence[int]) -> Array:
 
 
 def count_pages(path: str) -> int:
-    """Return the number of pictures in an image file: 1 unless it is a TIFF stack."""
+    """Return the number of pages in an image file: 1 unless it is a TIFF stack."""
     if not path.lower().endswith((".tif", ".tiff")):
         return 1
     with _open_tiff(path) as image:

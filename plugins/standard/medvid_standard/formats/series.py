@@ -139,7 +139,7 @@ def _hash_pixels(frame: Frame) -> Hashable:
 
 
 def probe(paths: Sequence[Path], stored: Sequence[int] = ()) -> CineInfo:
-    """Return what the headers say about a cine, given the file of each frame in order, and its number in that file."""
+    """Return the metadata of a cine, given the file of each frame in order, and its index in that file."""
     infos = [dicom.probe(path) for path in dict.fromkeys(map(str, paths))]
     frames = _select_frames(list(map(str, paths)), stored or (0,) * len(paths))
     notes = dict.fromkeys(note for file_info in infos for note in file_info.notes)
@@ -204,15 +204,15 @@ def _timing_from_frames(frames: Sequence[Frame], header_fps: float | None) -> tu
     return fps, Stamps(times_s, header_fps)
 
 
-def _rates_agree(fps: float, other: float) -> bool:
-    return math.isclose(fps, other, rel_tol=0.1)
+def _rates_agree(fps: float, other_fps: float) -> bool:
+    return math.isclose(fps, other_fps, rel_tol=0.1)
 
 
 def _positive_intervals(times: Sequence[float | None]) -> list[float]:
     """Return the intervals between consecutive times; empty if a time is unknown or an interval is not positive."""
-    known = [time for time in times if time is not None]
-    steps = [later - earlier for earlier, later in itertools.pairwise(known)]
-    return steps if len(known) == len(times) and min(steps, default=0) > 0 else []
+    known_times = [time for time in times if time is not None]
+    steps = [later - earlier for earlier, later in itertools.pairwise(known_times)]
+    return steps if len(known_times) == len(times) and min(steps, default=0) > 0 else []
 
 
 def read_series(source: Source, frames: Sequence[int]) -> Array:
@@ -222,14 +222,14 @@ def read_series(source: Source, frames: Sequence[int]) -> Array:
     stored = _stored_indices(source)
     unique_frames = sorted(set(frames))
     check_range("a DICOM cine", unique_frames, len(source.paths))
-    window = dicom.window(source.paths, stored)
+    window = dicom.find_window(source.paths, stored)
     images: dict[int, Array] = {}
     for path, run in itertools.groupby(unique_frames, source.paths.__getitem__):
         file_frames = list(run)
         file_images = dicom.read_windowed(path, [stored[frame] for frame in file_frames], window)
         images.update(zip(file_frames, file_images, strict=True))
     video = _stack([images[frame] for frame in frames])
-    marks = None if source.as_recorded else dicom.marks(list(dict.fromkeys(source.paths)))
+    marks = None if source.as_recorded else dicom.find_marks(list(dict.fromkeys(source.paths)))
     return marks.black_out(video) if marks else video
 
 

@@ -10,7 +10,7 @@ from medvid_core.box import Box
 from medvid_core.data.cases import Case, Region, is_same_scale
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.remarks import Remark
-from medvid_standard.formats.dicom_header import element, numbers, storage_class, text
+from medvid_standard.formats.dicom_header import find_element, numbers, storage_class, text
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -49,7 +49,7 @@ def read_calibration(dataset: Dataset) -> dict[str, Any]:
     """
     shows = (mode(dataset) if is_ultrasound(dataset) else "") or view_of(dataset)
     fields: dict[str, Any] = {"spacing": None, "modality": modality(dataset), "shows": shows}
-    values = numbers(element(dataset, "PixelSpacing", "PixelMeasuresSequence"))
+    values = numbers(find_element(dataset, "PixelSpacing", "PixelMeasuresSequence"))
     pixel_spacing = (values[0], values[1]) if len(values) == 2 and min(values) > 0 else None
     if not dataset.get("SequenceOfUltrasoundRegions"):
         is_default = pixel_spacing == (1, 1) and is_ultrasound(dataset)
@@ -68,9 +68,9 @@ def read_calibration(dataset: Dataset) -> dict[str, Any]:
 
 
 def regions(dataset: Dataset) -> tuple[Region, ...] | None:
-    """Return the sectors and strips of a picture, the largest first.
+    """Return the sectors and strips of an image, the largest first.
 
-    None means that one extends beyond the picture: the picture was cropped or resized later, so no region is valid.
+    None means that one extends beyond the image: the image was cropped or resized later, so no region is valid.
     """
     image_regions = []
     for region, (top, left, bottom, right) in _list_corners(dataset, (*SECTORS, *STRIPS)):
@@ -83,7 +83,7 @@ def regions(dataset: Dataset) -> tuple[Region, ...] | None:
 
 
 def region_boxes(dataset: Dataset, formats: tuple[int, ...]) -> list[Box]:
-    """Return the regions of some spatial formats; none if the picture was resized after they were set."""
+    """Return the regions of some spatial formats; none if the image was resized after they were set."""
     boxes = []
     for _, (top, left, bottom, right) in _list_corners(dataset, formats):
         if top < bottom and left < right:

@@ -133,19 +133,19 @@ def _find_missing_value_codes(values: Iterable[float]) -> set[float]:
     """Return the values such as -1 or 999 that lie far outside all others."""
     distinct = set(values)
     codes = set(filter(_is_missing_value_code, distinct))
-    if len(others := distinct - codes) < 2:
+    if len(measured_values := distinct - codes) < 2:
         return set()
-    low = min(others)
-    high = max(others)
+    low = min(measured_values)
+    high = max(measured_values)
     margin = max(3 * (high - low), abs(low), abs(high))
     return {code for code in codes if not low - margin <= code <= high + margin or (code < 0 <= low and high >= 10)}
 
 
-def _may_be_measured(codes: set[float], others: set[float]) -> bool:
+def _may_be_measured(codes: set[float], measured_values: set[float]) -> bool:
     """Whether codes are as likely to be real: small losses, or 99 among other numbers of two digits."""
     if all(-10 < code < 0 for code in codes):
         return codes != {-1}
-    return all(0 < code < 100 for code in codes) and max(others) >= 10
+    return all(0 < code < 100 for code in codes) and max(measured_values) >= 10
 
 
 def _find_outliers(values: Mapping[int, float]) -> list[int]:

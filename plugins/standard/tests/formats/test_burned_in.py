@@ -52,7 +52,7 @@ def read(case):
 def test_text_goes_tissue_stays_and_the_share_is_told(tmp_path):
     case = case_of(tmp_path / "a", cine(), BurnedInAnnotation="NO")
     assert np.array_equal(read(case), cine() * SECTOR)
-    share = 1 - dicom.marks(case.streams["video"].paths).black_out(np.ones((1, 240, 320, 3))).mean()
+    share = 1 - dicom.find_marks(case.streams["video"].paths).black_out(np.ones((1, 240, 320, 3))).mean()
     (note,) = notes([case], True)
     assert note.endswith(f"They cover {100 * share:.1f} % of the image, and include text")
     assert "clip.black_out=false" in notes([case], False)[1]
