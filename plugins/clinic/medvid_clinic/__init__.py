@@ -1,4 +1,4 @@
-"""From a hospital's export to results in its viewer."""
+"""Clinical workflow: manifests from a hospital's DICOM export, public data sets, and DICOM results for the PACS."""
 
 import medvid_core  # noqa: F401  (it sets the environment that PyTorch reads)
 

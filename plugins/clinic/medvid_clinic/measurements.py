@@ -13,14 +13,14 @@ from medvid.measuring.vocabulary import folded, term
 
 @dataclass(frozen=True)
 class Quantity:
-    """Something that is measured.
+    """An echocardiographic quantity, such as the ejection fraction.
 
     Attributes:
         name: its column in a manifest.
         unit: in UCUM.
         site: the structure, as `medvid.measuring.vocabulary` names it.
-        codes: method → LOINC code. The empty method says nothing about how it was measured; ``a4c``, ``a2c`` and
-            ``biplane`` are summations of discs.
+        codes: method → LOINC code. The empty string is an unspecified method; ``a4c``, ``a2c`` and ``biplane`` are
+            the method of discs.
         typical: range of a population's mean in that unit; narrow enough to tell cm from mm, and % from a fraction.
     """
 
@@ -31,14 +31,14 @@ class Quantity:
     typical: tuple[float, float]
 
 
-_EF = {"": "18043-0", "a4c": "79993-2", "a2c": "79992-4", "biplane": "79991-6", "3d": "79990-8"}
-_TEICHHOLZ = {"teichholz": "77891-0", "teichholz_m_mode": "18049-7"}
-_EDV = {"": "18026-5", "a4c": "79999-9", "a2c": "79998-1", "biplane": "79996-5", "3d": "79995-7"}
-_ESV = {"": "18148-7", "a4c": "80004-5", "a2c": "80003-7", "biplane": "80001-1", "3d": "80000-3"}
+_EF_CODES = {"": "18043-0", "a4c": "79993-2", "a2c": "79992-4", "biplane": "79991-6", "3d": "79990-8"}
+_TEICHHOLZ_CODES = {"teichholz": "77891-0", "teichholz_m_mode": "18049-7"}
+_EDV_CODES = {"": "18026-5", "a4c": "79999-9", "a2c": "79998-1", "biplane": "79996-5", "3d": "79995-7"}
+_ESV_CODES = {"": "18148-7", "a4c": "80004-5", "a2c": "80003-7", "biplane": "80001-1", "3d": "80000-3"}
 
-EF = Quantity("ejection_fraction", "%", "lv", _EF | _TEICHHOLZ, (10, 90))
-EDV = Quantity("edv", "mL", "lv", _EDV, (5, 500))
-ESV = Quantity("esv", "mL", "lv", _ESV, (2, 400))
+EF = Quantity("ejection_fraction", "%", "lv", _EF_CODES | _TEICHHOLZ_CODES, (10, 90))
+EDV = Quantity("edv", "mL", "lv", _EDV_CODES, (5, 500))
+ESV = Quantity("esv", "mL", "lv", _ESV_CODES, (2, 400))
 QUANTITIES = (
     EF,
     EDV,
@@ -50,19 +50,25 @@ QUANTITIES = (
     Quantity("la_volume", "mL", "la", {"a4c": "79986-6", "a2c": "79985-8", "biplane": "79983-3"}, (2, 300)),
 )
 
-BY_CODE = {code: (quantity, method) for quantity in QUANTITIES for method, code in quantity.codes.items()}
+QUANTITIES_BY_CODE = {code: (quantity, method) for quantity in QUANTITIES for method, code in quantity.codes.items()}
 """LOINC code → what is measured, and by which method."""
 
-METHODS = {"a4c": "125208", "a2c": "125208", "biplane": "125207", "teichholz": "125209", "teichholz_m_mode": "125209"}
+METHOD_CODES = {
+    "a4c": "125208",
+    "a2c": "125208",
+    "biplane": "125207",
+    "teichholz": "125209",
+    "teichholz_m_mode": "125209",
+}
 """Method → its code as a Measurement Method (scheme DCM, CID 12228)."""
 
 
 @functools.cache
-def quantity_named(name: str) -> Quantity | None:
-    """Return the quantity with this name or alias, which its own unit may follow, as in ``EDV (mL)``; else None."""
+def find_quantity(name: str) -> Quantity | None:
+    """Return the quantity with this name or alias, or None. Its unit may follow the name, as in ``EDV (mL)``."""
     for quantity in QUANTITIES:
-        bare = folded(re.sub(r"\W", "", name)).removesuffix(quantity.unit.lower())
-        known = term(bare, "number")
-        if folded(quantity.name) == folded(known.name if known else bare):
+        name_without_unit = folded(re.sub(r"\W", "", name)).removesuffix(quantity.unit.lower())
+        known_term = term(name_without_unit, "number")
+        if folded(quantity.name) == folded(known_term.name if known_term else name_without_unit):
             return quantity
     return None

@@ -1,4 +1,4 @@
-"""What this distribution offers. Imports no torch."""
+"""Register the plugin's data sets, commands and writers. This module does not import torch."""
 
 from typing import Any
 
@@ -7,19 +7,20 @@ from medvid_core.specs import Card, CommandSpec, DatasetSpec, WriterSpec
 
 MEDVID_PLUGIN_API = (2, 1)
 
-_PHASES = ("frame_classification",)
+_PHASE_TASKS = ("frame_classification",)
 
 
-def _public(name: str, tasks: tuple[str, ...], summary: str, folders: str, **parts: str) -> DatasetSpec:
+def _make_dataset_spec(name: str, tasks: tuple[str, ...], summary: str, folders: str, **references: str) -> DatasetSpec:
+    """Return the spec of a public data set. ``references`` are ``module:name`` strings within this package."""
     module = "datasets." + name.replace("-", "_")
-    parts = {"can_read": f"{module}:can_read", "index": f"{module}:index", **parts}
-    named: dict[str, Any] = {key: f"medvid_clinic.{part}" for key, part in parts.items()}
+    references = {"can_read": f"{module}:can_read", "index": f"{module}:index", **references}
+    import_paths: dict[str, Any] = {key: f"medvid_clinic.{reference}" for key, reference in references.items()}
     card = Card(summary=summary, code_license="Apache-2.0")
-    return DatasetSpec(name=name, tasks=tasks, folders=tuple(folders.split()), card=card, **named)
+    return DatasetSpec(name=name, tasks=tasks, folders=tuple(folders.split()), card=card, **import_paths)
 
 
-PUBLIC = (
-    _public(
+PUBLIC_DATASETS = (
+    _make_dataset_spec(
         "mimic-iv-echo",
         ("regression", "classification", "ordinal"),
         "MIMIC-IV-ECHO 1.0: echo-record-list.csv, files/; DICOM studies, labelled by their reports.",
@@ -28,38 +29,38 @@ PUBLIC = (
         hint="collect.summary:hint",
         unlabelled="datasets.mimic_iv_echo:unlabelled",
     ),
-    _public(
+    _make_dataset_spec(
         "echonet-lvh",
         ("points", "regression"),
         "EchoNet-LVH: MeasurementsList.csv, Batch*/*.avi; walls and diameters, as lines and in cm.",
         folders="[Bb]atch*",
     ),
-    _public(
+    _make_dataset_spec(
         "echonet-pediatric",
         ("regression",),
         "EchoNet-Pediatric: A4C/ and PSAX/ with FileList.csv and Videos/; the EF of each study.",
         folders="A4C PSAX",
         config="datasets.echonet_pediatric:PediatricConfig",
     ),
-    _public(
+    _make_dataset_spec(
         "cholec80",
-        _PHASES,
+        _PHASE_TASKS,
         "Cholec80: videos/ or frames/, phase_annotations/, tool_annotations/; phases and tools, one frame a second.",
         folders="videos frames phase_annotations tool_annotations",
         config="datasets.cholec80:Cholec80Config",
         unlabelled="datasets.cholec80:unlabelled",
     ),
-    _public(
+    _make_dataset_spec(
         "cholect50",
-        _PHASES,
+        _PHASE_TASKS,
         "CholecT50: videos/VID*/*.png, labels/VID*.json; phases, divided like Cholec80.",
         folders="videos labels",
         config="datasets.operations:PartsConfig",
         unlabelled="datasets.cholect50:unlabelled",
     ),
-    _public(
+    _make_dataset_spec(
         "autolaparo",
-        _PHASES,
+        _PHASE_TASKS,
         "AutoLaparo, task 1: videos/*.mp4, labels/label_*.txt; phases, one frame a second.",
         folders="videos labels",
         config="datasets.autolaparo:AutoLaparoConfig",
@@ -71,23 +72,25 @@ PUBLIC = (
 @hookimpl
 def medvid_datasets() -> list[DatasetSpec]:
     """Public data sets of echocardiograms and operations."""
-    return [*PUBLIC]
+    return [*PUBLIC_DATASETS]
 
 
 @hookimpl
 def medvid_commands() -> list[CommandSpec]:
-    """The commands of this wing."""
-    card = Card(summary="list the cines of a hospital's DICOM export in a manifest", code_license="Apache-2.0")
-    tables = Card(summary="write predictions as a table that CardioBench can score", code_license="Apache-2.0")
+    """Register ``cardiobench`` and ``data collect``."""
+    collect_card = Card(summary="list the cines of a hospital's DICOM export in a manifest", code_license="Apache-2.0")
+    cardiobench_card = Card(
+        summary="write predictions as a table that CardioBench can score", code_license="Apache-2.0"
+    )
     return [
-        CommandSpec(name="cardiobench", module="medvid_clinic.cardiobench.command", card=tables),
-        CommandSpec(name="data collect", module="medvid_clinic.collect.command", card=card),
+        CommandSpec(name="cardiobench", module="medvid_clinic.cardiobench.command", card=cardiobench_card),
+        CommandSpec(name="data collect", module="medvid_clinic.collect.command", card=collect_card),
     ]
 
 
 @hookimpl
 def medvid_writers() -> list[WriterSpec]:
-    """Offer results for the PACS."""
+    """Register the writers of DICOM results for the PACS."""
     return [
         WriterSpec(
             name="dicom",

@@ -161,9 +161,9 @@ def test_flow_is_told_from_tints_logos_and_traces(tint, jet):
     images[:, 10:25, 10:25] = jet
     for frame in range(8):
         images[frame, 80 + frame] = (0, 255, 0)
-    assert kinds.flow_share(images) == 0
+    assert kinds.measure_flow_fraction(images) == 0
     images[:4, 40:60, 40:60] = jet
-    assert kinds.flow_share(images) == pytest.approx(0.04, rel=0.1)
+    assert kinds.measure_flow_fraction(images) == pytest.approx(0.04, rel=0.1)
     assert read_record(write("a", pixels=images)).kind == "colour"
 
 

@@ -11,7 +11,7 @@ from pydicom.uid import UltrasoundMultiFrameImageStorage
 
 from medvid import open_dataset
 from medvid.cli.main import main
-from medvid_clinic.collect.mimic_tables import number_of
+from medvid_clinic.collect.mimic_tables import get_measurement
 from medvid_clinic.datasets import mimic_iv_echo as mimic
 from medvid_core.errors import DataError
 from medvid_standard.formats import dicom
@@ -70,12 +70,12 @@ def test_the_synthetic_data_set(hospital):
     ],
 )
 def test_numbers(report, name, value):
-    assert number_of(report, name)[0] == value
+    assert get_measurement(report, name)[0] == value
 
 
 def test_the_split_follows_sha256sum():
     """The digests begin with 6b86, 4e07, 4b22 and 2c62; the limits are 3333 and 4ccc."""
-    assert [*map(mimic.split_of, "1348")] == ["train", "train", "val", "test"]
+    assert [*map(mimic.assign_split, "1348")] == ["train", "train", "val", "test"]
 
 
 def test_a_partial_download(root):

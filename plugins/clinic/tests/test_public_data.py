@@ -227,7 +227,7 @@ def test_a_frame_with_two_phases_is_not_given_the_later(copied):
 def test_seconds_follow_the_times_of_a_variable_rate(made, monkeypatch):
     path = made / "cholec80/videos/video01.mp4"
     monkeypatch.setattr(operations.video, "probe", lambda _: CineInfo(5, 2.0, times_s=(0, 0.1, 0.2, 1.1, 2.0)))
-    case = operations.by_second(path)
+    case = operations.subsample_to_one_fps(path)
     assert case.source_frames == (0, 3, 4)
     assert (operations.read_seconds(case.streams["video"], [1]) == operations.video.read(str(path), [3])).all()
 

@@ -27,7 +27,7 @@ from medvid.prediction.cautions import Unlikeness
 from medvid.prediction.predictor import Predictor
 from medvid_clinic.results import overlay as overlays
 from medvid_clinic.results import segmentation
-from medvid_clinic.results.objects import item
+from medvid_clinic.results.objects import make_item
 from medvid_clinic.results.writer import DicomWriter
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import ConfigError, DataError, PluginError, StoppedError
@@ -73,7 +73,7 @@ def heart(width=20, length=30, beat=BEAT, corner=0):
 
 
 def cine(path, pixels=None, **elements):
-    made = item(
+    made = make_item(
         SOPClassUID=uid.UltrasoundMultiFrameImageStorage,
         Modality="US",
         PatientName="SECRET^ANN",
@@ -249,7 +249,7 @@ def test_training_reads_the_results_as_model_labelled(data, out, format):
 @pytest.mark.slow
 def test_volumes_are_those_of_half_an_ellipsoid_and_stages_stay_apart(data, out, tmp_path):
     cine(data / "a.dcm", heart(20), ViewName="4CH", StageNumber=1, StageName="Baseline")
-    cine(data / "b.dcm", heart(15), ViewCodeSequence=[item(CodeValue="399232001", CodingSchemeDesignator="SCT")])
+    cine(data / "b.dcm", heart(15), ViewCodeSequence=[make_item(CodeValue="399232001", CodingSchemeDesignator="SCT")])
     cine(data / "c.dcm", heart(18, 25), ViewName="A2C")  # foreshortened
     cine(data / "d.dcm", heart(12, 32), ViewName="A2C", StageNumber=3, StageName="Peak")
     shutil.copy(data / "a.dcm", data / "copy.dcm")
@@ -301,7 +301,7 @@ def pane(left, right, cm):
     corners = {"MinX0": left, "MinY0": 0, "MaxX1": right, "MaxY1": SIZE[0] - 1}
     units = {"PhysicalUnitsXDirection": 3, "PhysicalUnitsYDirection": 3, "PhysicalDeltaX": cm, "PhysicalDeltaY": cm}
     located = {f"RegionLocation{name}": value for name, value in corners.items()}
-    return item(RegionSpatialFormat=1, RegionDataType=1, **units, **located)
+    return make_item(RegionSpatialFormat=1, RegionDataType=1, **units, **located)
 
 
 @pytest.mark.parametrize(("border", "measured"), [(14, True), (30, False)])
@@ -387,9 +387,13 @@ def test_codes_of_learnt_numbers_claim_only_what_is_known(data, out, output, val
 
 def test_strips_stills_and_stress_do_not_pass_for_cines_at_rest(data, out, capsys, monkeypatch):
     cine(data / "a.dcm", StageName="Peak")
-    cine(data / "b.dcm", SequenceOfUltrasoundRegions=[item(RegionSpatialFormat=3, RegionDataType=3)])
+    cine(data / "b.dcm", SequenceOfUltrasoundRegions=[make_item(RegionSpatialFormat=3, RegionDataType=3)])
     box = {"RegionLocationMinX0": 0, "RegionLocationMinY0": 0, "RegionLocationMaxX1": 60, "RegionLocationMaxY1": 74}
-    cine(data / "c.dcm", heart()[0], SequenceOfUltrasoundRegions=[item(RegionSpatialFormat=1, RegionDataType=1, **box)])
+    cine(
+        data / "c.dcm",
+        heart()[0],
+        SequenceOfUltrasoundRegions=[make_item(RegionSpatialFormat=1, RegionDataType=1, **box)],
+    )
     captions = Mock(wraps=overlays.captions_for)
     monkeypatch.setattr(overlays, "captions_for", captions)
     predict(Known(EF, ef=[50]), data, out, format="dicom")
@@ -514,9 +518,9 @@ def test_series_of_a_file_per_frame(data, out):
 def test_slices_of_an_enhanced_file_refer_to_their_stored_frames(data, out):
     stored = [(z, t) for t in (3, 4, 5, 0, 1, 2) for z in range(2)]
     groups = [
-        item(
-            PlanePositionSequence=[item(ImagePositionPatient=[0, 0, 8 * z])],
-            CardiacSynchronizationSequence=[item(NominalCardiacTriggerDelayTime=30 * t)],
+        make_item(
+            PlanePositionSequence=[make_item(ImagePositionPatient=[0, 0, 8 * z])],
+            CardiacSynchronizationSequence=[make_item(NominalCardiacTriggerDelayTime=30 * t)],
         )
         for z, t in stored
     ]
@@ -626,7 +630,7 @@ def test_prepared_videos_and_values_of_frames(data, out, tmp_path, monkeypatch):
 
 
 def test_too_many_bits(data, out, monkeypatch):
-    monkeypatch.setattr(segmentation, "_MOST_BITS", 1000)
+    monkeypatch.setattr(segmentation, "_MAX_PIXEL_DATA_BITS", 1000)
     cine(data / "a.dcm")
     with pytest.raises(DataError, match="Use --format dicom-labelmap"):
         predict(Known(MASKS), data, out, format="dicom")

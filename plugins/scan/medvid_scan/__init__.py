@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 __version__ = "0.10.0"
 
-_HOMES = {
+_MODULE_BY_NAME = {
     "BACKENDS": "backends",
     "BidirectionalMixer": "mamba",
     "MambaMixer": "mamba",
@@ -48,6 +48,6 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module 'medvid_scan' has no attribute {name!r}")
-    return getattr(importlib.import_module(f"medvid_scan.{_HOMES[name]}"), name)
+    return getattr(importlib.import_module(f"medvid_scan.{_MODULE_BY_NAME[name]}"), name)

@@ -1,4 +1,4 @@
-"""The backends of the scan: which are available on this machine, and which one a tensor gets."""
+"""The backends of the selective scan: their availability on this machine, and the choice of one for a tensor."""
 
 import difflib
 import functools
@@ -21,14 +21,14 @@ from medvid_scan.errors import ScanError
 
 @dataclass(frozen=True, kw_only=True)
 class Backend:
-    """One way to compute the scan.
+    """An implementation of the selective scan.
 
     Attributes:
-        summary: description in a few words.
-        devices: types of devices it runs on; empty for all.
-        dtypes: types of u it takes; empty for every floating type.
+        summary: a short description.
+        devices: the device types that it runs on; empty for all.
+        dtypes: the dtypes of the input u that it accepts; empty for every floating-point dtype.
         module: the module that must be importable.
-        installer: the module that builds and installs it; empty if pip does.
+        installer: the module that builds and installs it; empty if pip is enough.
     """
 
     summary: str
@@ -49,7 +49,7 @@ class Backend:
 
     @property
     def install_here(self) -> str:
-        """The same with the path of this Python: the shell may find that of another environment."""
+        """The install command with this interpreter's full path, since ``python`` may be another environment's."""
         return f"{shlex.quote(sys.executable)} -m {self.installer}" if self.installer else self.install
 
 
@@ -82,36 +82,37 @@ BACKENDS: Mapping[str, Backend] = MappingProxyType(
 )
 """Every backend by name. ``reference`` defines the scan; the others must agree with it (``medvid-run doctor``)."""
 
-PREFERRED = ("cpu", "triton", "mamba_ssm", "torch")
-"""What ``auto`` tries, in this order."""
+PREFERRED_BACKENDS = ("cpu", "triton", "mamba_ssm", "torch")
+"""The backends that ``auto`` tries, in this order."""
 
 
 @dataclass(frozen=True)
 class Choice:
-    """A backend and why it was chosen. The choice is routine if the user gets the backend that they want."""
+    """A chosen backend, with the reason. ``is_routine`` is false if the user should be told, as after a fallback."""
 
     name: str
     reason: str
     is_routine: bool = False
 
 
-def interpreted() -> bool:
+def is_triton_interpreted() -> bool:
     """Whether Triton's interpreter is on; it runs Triton kernels on a CPU (slowly, for tests)."""
     return os.environ.get("TRITON_INTERPRET") == "1"
 
 
 def is_fusing_enabled() -> bool:
-    """Whether ``MEDVID_EXPERIMENTAL_GPU=1`` asks for the mixers' fused kernels, which have not run on a real GPU."""
+    """Whether ``MEDVID_EXPERIMENTAL_GPU=1`` enables the mixers' fused kernels, which have not run on a real GPU."""
     return os.environ.get("MEDVID_EXPERIMENTAL_GPU") == "1"
 
 
 @functools.cache
 def absence(name: str) -> str | None:
-    """Why a backend cannot be used on this machine, or None if it can."""
+    """Return why a backend cannot be used on this machine, or None if it can."""
     module = BACKENDS[name].module
     if not BACKENDS[name].is_installed:
         return f"{module} is not installed"
-    if name in ("triton", "mamba_ssm") and not torch.cuda.is_available() and not (name == "triton" and interpreted()):
+    needs_gpu = name == "mamba_ssm" or (name == "triton" and not is_triton_interpreted())
+    if needs_gpu and not torch.cuda.is_available():
         return "there is no GPU that PyTorch can use"
     try:  # it may be installed but fail to load: built for another library, for example
         importlib.import_module(module)
@@ -119,10 +120,10 @@ def absence(name: str) -> str | None:
             importlib.import_module("mamba_ssm.ops.selective_scan_interface")
     except Exception as error:
         return f"{module} does not load: {error}"
-    if name == "triton" and not interpreted():
+    if name == "triton" and not is_triton_interpreted():
         from medvid_scan import probe_triton
 
-        return probe_triton.failure()
+        return probe_triton.explain_launch_failure()
     return None
 
 
@@ -131,11 +132,11 @@ def has_cpu_kernels() -> bool:
     return absence("cpu") is None
 
 
-def misfit(name: str, device: torch.device, dtype: torch.dtype) -> str | None:
-    """Why a backend does not take tensors of this device and type, or None if it does."""
+def explain_incompatibility(name: str, device: torch.device, dtype: torch.dtype) -> str | None:
+    """Return why a backend does not accept tensors of this device and dtype, or None if it does."""
     backend = BACKENDS[name]
-    simulated = name == "triton" and device.type == "cpu" and interpreted()
-    if backend.devices and device.type not in backend.devices and not simulated:
+    is_interpreted = name == "triton" and device.type == "cpu" and is_triton_interpreted()
+    if backend.devices and device.type not in backend.devices and not is_interpreted:
         return f"it does not run on {device.type} tensors"
     if backend.dtypes and dtype not in backend.dtypes:
         return f"it does not compute in {str(dtype).removeprefix('torch.')}"
@@ -143,48 +144,48 @@ def misfit(name: str, device: torch.device, dtype: torch.dtype) -> str | None:
 
 
 def choose_backend(name: str, device: torch.device | str, dtype: torch.dtype = torch.float32) -> Choice:
-    """The backend that ``name`` stands for, for tensors of this device and type.
+    """Resolve a backend name for tensors of this device and dtype.
 
-    ``auto`` is the first of `PREFERRED` that fits. During an export to ONNX every name stands for ``cpu``, whose
-    operators `medvid_scan.onnx` translates: the loops of other backends would be unrolled.
+    ``auto`` is the first of `PREFERRED_BACKENDS` that fits. During an export to ONNX every name resolves to ``cpu``,
+    whose operators `medvid_scan.onnx` translates: the loops of other backends would be unrolled.
 
     Raises:
-        ScanError: the backend is unknown, not available here, or does not take such tensors.
+        ScanError: the backend is unknown, not available here, or does not accept such tensors.
     """
-    if exporting_onnx():
+    if is_exporting_onnx():
         return Choice("cpu", "translated to ONNX")
     device = torch.device(device)
     if name == "auto":
-        passed_over: list[str] = []
-        for candidate in PREFERRED:
-            reason = misfit(candidate, device, dtype) or absence(candidate)
+        rejections: list[str] = []
+        for candidate in PREFERRED_BACKENDS:
+            reason = explain_incompatibility(candidate, device, dtype) or absence(candidate)
             if reason is None:
-                why = "; ".join(["preferred on this device", *passed_over])
-                return Choice(candidate, why, is_routine=not passed_over)
+                explanation = "; ".join(["preferred on this device", *rejections])
+                return Choice(candidate, explanation, is_routine=not rejections)
             if not BACKENDS[candidate].devices or device.type in BACKENDS[candidate].devices:
-                passed_over.append(f"not {candidate}: {reason}")
+                rejections.append(f"not {candidate}: {reason}")
     if name not in BACKENDS:
-        known = ("auto", *BACKENDS)
-        close = difflib.get_close_matches(name, known, n=1)
-        meant = f" Did you mean {close[0]!r}?" if close else ""
-        raise ScanError(f"No scan backend {name!r}; known: {', '.join(known)}.{meant}")
-    missing = absence(name)
-    if missing is not None:
+        valid_names = ("auto", *BACKENDS)
+        close_matches = difflib.get_close_matches(name, valid_names, n=1)
+        suggestion = f" Did you mean {close_matches[0]!r}?" if close_matches else ""
+        raise ScanError(f"No scan backend {name!r}; known: {', '.join(valid_names)}.{suggestion}")
+    unavailability = absence(name)
+    if unavailability is not None:
         advice = "." if BACKENDS[name].is_installed else f", or install it: {BACKENDS[name].install_here}"
-        raise ScanError(f"Scan backend {name!r} cannot be used here: {missing}. Choose auto{advice}")
-    unfit = misfit(name, device, dtype)
-    if unfit is not None:
-        raise ScanError(f"Scan backend {name!r} cannot be used here: {unfit}. Choose auto.")
+        raise ScanError(f"Scan backend {name!r} cannot be used here: {unavailability}. Choose auto{advice}")
+    incompatibility = explain_incompatibility(name, device, dtype)
+    if incompatibility is not None:
+        raise ScanError(f"Scan backend {name!r} cannot be used here: {incompatibility}. Choose auto.")
     return Choice(name, "asked for by name", is_routine=True)
 
 
-def exporting_onnx() -> bool:
+def is_exporting_onnx() -> bool:
     """Whether ``torch.onnx.export`` is tracing this call."""
     return torch.compiler.is_exporting() and torch.onnx.is_in_onnx_export()
 
 
-def refuse_tangents(*tensors: Tensor | None) -> None:
-    """Refuse forward-mode differentiation, which would silently give our own operators a derivative of zero.
+def reject_forward_mode(*tensors: Tensor | None) -> None:
+    """Reject forward-mode differentiation, which would silently give the custom operators a derivative of zero.
 
     Raises:
         NotImplementedError: one of the tensors carries a tangent.
@@ -198,15 +199,15 @@ def refuse_tangents(*tensors: Tensor | None) -> None:
 
 def kernels_compiled() -> bool:
     """Whether compiled kernels of backend ``cpu`` are cached on this machine; if not, the first call compiles them."""
-    from medvid_scan.lanes import cache_folder
+    from medvid_scan.lanes import get_cache_folder
 
     try:
-        return any(cache_folder().rglob("*.nbc"))
+        return any(get_cache_folder().rglob("*.nbc"))
     except OSError, RuntimeError:  # without a home directory nothing is cached
         return False
 
 
-# what torch.compiler.assume_constant_result does, without importing the compiler, which takes seconds
+# The effect of torch.compiler.assume_constant_result, without importing the compiler, which takes seconds.
 choose_backend._dynamo_marked_constant = True  # type: ignore[attr-defined]
 has_cpu_kernels._dynamo_marked_constant = True  # type: ignore[attr-defined]
 is_fusing_enabled._dynamo_marked_constant = True  # type: ignore[attr-defined]

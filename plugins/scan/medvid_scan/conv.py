@@ -1,4 +1,4 @@
-"""The causal convolution in front of the scan, and ``medvid::causal_conv``, which runs it for several scan orders."""
+"""The causal convolution that precedes the scan, and ``medvid::causal_conv``, which runs it for several scan orders."""
 
 import importlib
 from types import ModuleType
@@ -8,14 +8,14 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_scan.backends import choose_backend, refuse_tangents
+from medvid_scan.backends import choose_backend, reject_forward_mode
 from medvid_scan.scan_op import register_flops
 
 MODULES = {"cpu": "medvid_scan.conv_cpu", "triton": "medvid_scan.conv_triton"}
 
 
 def causal_conv1d(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-    """Depth-wise convolution (cross-correlation) that sees only the present and the past.
+    """Causal depth-wise convolution (cross-correlation): each output depends only on current and earlier inputs.
 
     y_t = bias + sum_j weight_j x_{t-W+1+j}, with zeros before the start.
 
@@ -34,7 +34,9 @@ def causal_conv1d(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tens
 def grouped_causal_conv(
     x: Tensor, weight: Tensor, bias: Tensor, order: Tensor | None = None, backend: str = "auto"
 ) -> Tensor:
-    """silu of the causal convolution of one sequence with G kernels, each in its own order.
+    """Apply G causal convolutions to one sequence, each along a different scan order, followed by SiLU.
+
+    B is the batch size, R the number of channels, L the length, and W the kernel width.
 
     Args:
         x: [B,R,L], of any strides; fastest on a CPU if the channels of a position are contiguous.
@@ -42,7 +44,7 @@ def grouped_causal_conv(
         bias: [G,R].
         order: int32 [G,L], a permutation of 0 … L-1 for each group: the order in which it visits the positions, so that
             "past" means visited before. None: the order in memory.
-        backend: backend of the scan that follows; those without a convolution of their own leave it to PyTorch.
+        backend: the backend of the scan that follows. Those without a convolution kernel use PyTorch's.
 
     Returns:
         [B,G,R,L] in x's type, positions in x's order; in memory [G,B,L,R].
@@ -58,22 +60,22 @@ def grouped_causal_conv(
         raise ValueError(f"order must have shape {(weight.shape[0], x.shape[2])}; got {tuple(order.shape)}.")
     name = choose_backend(backend, x.device, x.dtype).name
     if name in MODULES:
-        refuse_tangents(x, weight, bias)
-        compute = torch.float32 if name == "cpu" else x.dtype
-        return cast(Tensor, _conv(x.to(compute), weight.float(), bias.float(), order, name)).to(x.dtype)
+        reject_forward_mode(x, weight, bias)
+        compute_dtype = torch.float32 if name == "cpu" else x.dtype
+        return cast(Tensor, _conv(x.to(compute_dtype), weight.float(), bias.float(), order, name)).to(x.dtype)
     groups = weight.shape[0]
-    visited = x[:, None].expand(-1, groups, -1, -1)
+    sequences = x[:, None].expand(-1, groups, -1, -1)
     if order is not None:
-        visited = torch.take_along_dim(visited, order.long()[None, :, None], -1)
-    y = F.silu(causal_conv1d(visited.flatten(1, 2), weight.flatten(0, 1), bias.flatten())).view(visited.shape)
+        sequences = torch.take_along_dim(sequences, order.long()[None, :, None], -1)
+    y = F.silu(causal_conv1d(sequences.flatten(1, 2), weight.flatten(0, 1), bias.flatten())).view(sequences.shape)
     return y if order is None else torch.take_along_dim(y, order.long().argsort(-1)[None, :, None], -1)
 
 
-def _module(backend: str) -> ModuleType:
+def _import_backend(backend: str) -> ModuleType:
     return importlib.import_module(MODULES[backend])
 
 
-def _output(x: Tensor, weight: Tensor) -> Tensor:
+def _allocate_output(x: Tensor, weight: Tensor) -> Tensor:
     batch, channels, length = x.shape
     return x.new_empty(weight.shape[0], batch, length, channels).permute(1, 0, 3, 2)
 
@@ -84,14 +86,14 @@ def _output(x: Tensor, weight: Tensor) -> Tensor:
     schema="(Tensor x, Tensor weight, Tensor bias, Tensor? order, str backend) -> Tensor",
 )
 def _conv(x: Tensor, weight: Tensor, bias: Tensor, order: Tensor | None, backend: str) -> Tensor:
-    y = _output(x, weight)
-    _module(backend).forward(x, weight, bias, order, y)
+    y = _allocate_output(x, weight)
+    _import_backend(backend).forward(x, weight, bias, order, y)
     return y
 
 
 @torch.library.register_fake(_conv)
 def _(x: Tensor, weight: Tensor, *rest: Any) -> Tensor:
-    return _output(x, weight)
+    return _allocate_output(x, weight)
 
 
 @torch.library.custom_op(
@@ -104,7 +106,7 @@ def _conv_backward(
     grad_y: Tensor, x: Tensor, weight: Tensor, bias: Tensor, order: Tensor | None, backend: str
 ) -> tuple[Tensor, Tensor, Tensor]:
     grads = torch.empty_like(x), torch.empty_like(weight), torch.empty_like(bias)
-    _module(backend).backward(grad_y, x, weight, bias, order, *grads)
+    _import_backend(backend).backward(grad_y, x, weight, bias, order, *grads)
     return grads
 
 

@@ -1,6 +1,7 @@
-"""Depth-wise convolution of tokens on their grid, with contiguous features, and ``medvid::depthwise_conv``.
+"""Depth-wise convolution of a channels-last grid of tokens, and its custom operator ``medvid::depthwise_conv``.
 
-On a CPU, PyTorch's own takes tens to hundreds of times longer than the arithmetic needs, above all backwards in 3D.
+On a CPU, PyTorch's convolution takes tens to hundreds of times longer than necessary, above all in the 3D backward
+pass.
 """
 
 from typing import Any, cast
@@ -9,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_scan.backends import exporting_onnx, has_cpu_kernels, refuse_tangents
+from medvid_scan.backends import has_cpu_kernels, is_exporting_onnx, reject_forward_mode
 from medvid_scan.scan_op import register_flops
 
 
@@ -22,7 +23,7 @@ def depthwise_conv(x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
         bias: [C].
 
     Returns:
-        [B,T,H,W,C], in x's type if our kernel computes it; if PyTorch does, autocast applies.
+        [B,T,H,W,C]. The CPU kernel returns x's dtype; where PyTorch's convolution is used, autocast applies.
 
     Raises:
         ValueError: a shape does not fit; the message names the argument.
@@ -37,24 +38,25 @@ def depthwise_conv(x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
     if tuple(bias.shape) != (channels,):
         raise ValueError(f"bias must have shape {(channels,)}; got {tuple(bias.shape)}.")
     suits_kernel = x.device.type == "cpu" and x.dtype in (torch.float32, torch.bfloat16)
-    if suits_kernel and has_cpu_kernels() and not exporting_onnx():
-        refuse_tangents(x, weight, bias)
+    if suits_kernel and has_cpu_kernels() and not is_exporting_onnx():
+        reject_forward_mode(x, weight, bias)
         return cast(Tensor, _conv(x.float(), weight.float(), bias.float())).to(x.dtype)
     if weight.shape[1] == 1:  # GPUs have far better kernels in 2D
-        return _by_frame(x, weight[:, 0], bias)
-    if exporting_onnx():  # and so has onnxruntime: one convolution for each tap in time
-        frames, reach = x.shape[1], weight.shape[1] // 2
-        padded = F.pad(x, (0, 0, 0, 0, 0, 0, reach, reach))
-        y = _by_frame(x, weight[:, reach], bias)
-        for tap in (*range(reach), *range(reach + 1, weight.shape[1])):
-            y = y + _by_frame(padded.narrow(1, tap, frames), weight[:, tap], None)
+        return _convolve_frames(x, weight[:, 0], bias)
+    if is_exporting_onnx():  # onnxruntime is also faster in 2D: use one convolution for each temporal tap
+        frames = x.shape[1]
+        radius = weight.shape[1] // 2
+        padded = F.pad(x, (0, 0, 0, 0, 0, 0, radius, radius))
+        y = _convolve_frames(x, weight[:, radius], bias)
+        for tap in (*range(radius), *range(radius + 1, weight.shape[1])):
+            y = y + _convolve_frames(padded.narrow(1, tap, frames), weight[:, tap], None)
         return y
     padding = tuple(size // 2 for size in weight.shape[1:])
     y = F.conv3d(x.permute(0, 4, 1, 2, 3), weight[:, None], bias, padding=padding, groups=weight.shape[0])
     return y.permute(0, 2, 3, 4, 1)
 
 
-def _by_frame(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+def _convolve_frames(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     """Convolve each frame of x [B,T,H,W,C] with weight [C,kH,kW]."""
     padding = tuple(size // 2 for size in weight.shape[1:])
     y = F.conv2d(x.flatten(0, 1).permute(0, 3, 1, 2), weight[:, None], bias, padding=padding, groups=weight.shape[0])

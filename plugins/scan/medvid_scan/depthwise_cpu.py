@@ -1,11 +1,16 @@
-"""Kernels of the depth-wise convolution: 16 channels of a volume at a time, copied into zero padding."""
+"""Numba kernels of the depth-wise 3D convolution.
+
+One task copies 16 channels (one SIMD vector, see `lanes`) of one batch entry into a zero-padded scratch volume, and
+convolves it four columns at a time. Kernel arguments of type ``int`` that are named after a tensor are its address.
+Addresses are in bytes, hence the factor 4 for float32, whereas offsets given to `load` and `store` are in elements.
+"""
 
 import numpy as np
 from torch import Tensor
 
-from medvid_scan.lanes import fma, get, kernel, load, put, scratch, share, splat, store
+from medvid_scan.lanes import allocate_scratch, fma, get, kernel, load, put, run_in_parallel, splat, store
 from medvid_scan.scan_op import LANES
-from medvid_scan.tiles import address, columns
+from medvid_scan.tiles import columns, get_address
 
 ZERO = np.float32(0)
 
@@ -23,44 +28,46 @@ def backward(grad_y: Tensor, x: Tensor, weight: Tensor, dx: Tensor, dweight: Ten
     _convolve(grad_y, weight.flip(1, 2, 3), None, dx)
     sizes = (*x.shape, *weight.shape[1:])
     taps = weight[0].numel()
-    x, grad_y = _side_by_side(x), _side_by_side(grad_y)
-    own = scratch(x.shape[0], weight.shape[0], taps + 1)  # dweight and dbias of each batch entry
+    x = _make_channels_contiguous(x)
+    grad_y = _make_channels_contiguous(grad_y)
+    parameter_grads = allocate_scratch(x.shape[0], weight.shape[0], taps + 1)  # dweight and dbias of each batch entry
 
     def run(first: int, end: int) -> None:
-        memory = scratch(2 * _padded(sizes) + (taps + 1) * LANES).zero_()
+        memory = allocate_scratch(2 * _count_padded_elements(sizes) + (taps + 1) * LANES).zero_()
         _products(first, end, sizes, x.data_ptr(), x.stride()[:4], grad_y.data_ptr(), grad_y.stride()[:4],
-                  own.data_ptr(), _padded(sizes), memory.data_ptr())  # fmt: skip
+                  parameter_grads.data_ptr(), _count_padded_elements(sizes), memory.data_ptr())  # fmt: skip
 
-    share(run, *_tasks(sizes))
-    summed = own.sum(0)
+    run_in_parallel(run, *_count_tasks_and_work(sizes))
+    summed = parameter_grads.sum(0)
     dweight.copy_(summed[:, :taps].view(weight.shape))
     dbias.copy_(summed[:, taps])
 
 
 def _convolve(x: Tensor, weight: Tensor, bias: Tensor | None, y: Tensor) -> None:
     sizes = (*x.shape, *weight.shape[1:])
-    x, weight = _side_by_side(x), weight.contiguous()
+    x = _make_channels_contiguous(x)
+    weight = weight.contiguous()
 
     def run(first: int, end: int) -> None:
-        memory = scratch(_padded(sizes) + (weight[0].numel() + 5) * LANES).zero_()
-        _forward(first, end, sizes, x.data_ptr(), x.stride()[:4], weight.data_ptr(), address(bias), y.data_ptr(),
-                 _padded(sizes), memory.data_ptr())  # fmt: skip
+        memory = allocate_scratch(_count_padded_elements(sizes) + (weight[0].numel() + 5) * LANES).zero_()
+        _forward(first, end, sizes, x.data_ptr(), x.stride()[:4], weight.data_ptr(), get_address(bias), y.data_ptr(),
+                 _count_padded_elements(sizes), memory.data_ptr())  # fmt: skip
 
-    share(run, *_tasks(sizes))
+    run_in_parallel(run, *_count_tasks_and_work(sizes))
 
 
-def _side_by_side(x: Tensor) -> Tensor:
+def _make_channels_contiguous(x: Tensor) -> Tensor:
     return x if x.stride(4) == 1 else x.contiguous()
 
 
-def _padded(sizes: Sizes) -> int:
+def _count_padded_elements(sizes: Sizes) -> int:
     """Number of elements in 16 channels of one zero-padded volume."""
     _, frames, height, width, _, taps_t, taps_h, taps_w = sizes
     # rows are processed four positions at a time
     return (frames + taps_t - 1) * (height + taps_h - 1) * (width + taps_w - 1 + 3) * LANES
 
 
-def _tasks(sizes: Sizes) -> tuple[int, int]:
+def _count_tasks_and_work(sizes: Sizes) -> tuple[int, int]:
     batch, frames, height, width, channels, *taps = sizes
     tasks = batch * -(-channels // LANES)
     return tasks, tasks * frames * height * width * taps[0] * taps[1] * taps[2]
@@ -70,18 +77,20 @@ def _tasks(sizes: Sizes) -> tuple[int, int]:
 def _collect(x: int, strides: tuple[int, ...], sizes: Sizes, batch: int, channel: int, out: int) -> None:
     """Copy 16 channels of a volume into the middle of `out`, which holds zeros."""
     _, frames, height, width, channels, taps_t, taps_h, taps_w = sizes
-    real = min(LANES, channels - channel)
-    wide, high = width + taps_w - 1 + 3, height + taps_h - 1
+    num_valid = min(LANES, channels - channel)
+    padded_width, padded_height = width + taps_w - 1 + 3, height + taps_h - 1
     for t in range(frames):
         for row in range(height):
             source = x + 4 * (batch * strides[0] + t * strides[1] + row * strides[2] + channel)
-            target = out + 4 * LANES * (((t + taps_t // 2) * high + row + taps_h // 2) * wide + taps_w // 2)
-            if real == LANES:
+            target = out + 4 * LANES * (
+                ((t + taps_t // 2) * padded_height + row + taps_h // 2) * padded_width + taps_w // 2
+            )
+            if num_valid == LANES:
                 for column in range(width):
                     store(target, column * LANES, load(source, column * strides[3]))
             else:
                 for column in range(width):
-                    for j in range(real):
+                    for j in range(num_valid):
                         put(target, column * LANES + j, get(source, column * strides[3] + j))
 
 
@@ -98,47 +107,49 @@ def _forward(
     padded: int,
     scratch: int,
 ) -> None:
+    """Compute y for the tasks from `first` to `end` (exclusive). `padded` is the size of the scratch volume."""
     _, frames, height, width, channels, taps_t, taps_h, taps_w = sizes
     tiles = -(-channels // LANES)
     taps = taps_t * taps_h * taps_w
-    wide, high = width + taps_w - 1 + 3, height + taps_h - 1
-    w = scratch + 4 * padded
+    padded_width, padded_height = width + taps_w - 1 + 3, height + taps_h - 1
+    weight_tile = scratch + 4 * padded
     for task in range(first, end):
         batch, channel = task // tiles, task % tiles * LANES
-        real = min(LANES, channels - channel)
+        num_valid = min(LANES, channels - channel)
         _collect(x, strides, sizes, batch, channel, scratch)
-        columns(weight, channel, real, taps, w)
-        columns(bias, channel, real, 1, w + 4 * taps * LANES)
-        offset = load(w, taps * LANES)
+        columns(weight, channel, num_valid, taps, weight_tile)
+        columns(bias, channel, num_valid, 1, weight_tile + 4 * taps * LANES)
+        bias_vector = load(weight_tile, taps * LANES)
         for t in range(frames):
             for row in range(height):
                 out = y + 4 * ((((batch * frames + t) * height + row) * width) * channels + channel)
                 for column in range(0, width, 4):
-                    a, b, c, d = offset, offset, offset, offset
-                    tap = w
+                    # Four independent accumulators, one for each column, keep the FMA units busy.
+                    sum0, sum1, sum2, sum3 = bias_vector, bias_vector, bias_vector, bias_vector
+                    tap = weight_tile
                     for i in range(taps_t):
                         for j in range(taps_h):
-                            line = scratch + 4 * LANES * (((t + i) * high + row + j) * wide + column)
+                            line = scratch + 4 * LANES * (((t + i) * padded_height + row + j) * padded_width + column)
                             for k in range(taps_w):
                                 value = load(tap, k * LANES)
-                                a = fma(value, load(line, k * LANES), a)
-                                b = fma(value, load(line, (k + 1) * LANES), b)
-                                c = fma(value, load(line, (k + 2) * LANES), c)
-                                d = fma(value, load(line, (k + 3) * LANES), d)
+                                sum0 = fma(value, load(line, k * LANES), sum0)
+                                sum1 = fma(value, load(line, (k + 1) * LANES), sum1)
+                                sum2 = fma(value, load(line, (k + 2) * LANES), sum2)
+                                sum3 = fma(value, load(line, (k + 3) * LANES), sum3)
                             tap += 4 * taps_w * LANES
-                    if real == LANES and column + 4 <= width:
-                        store(out, column * channels, a)
-                        store(out, (column + 1) * channels, b)
-                        store(out, (column + 2) * channels, c)
-                        store(out, (column + 3) * channels, d)
-                    else:
-                        spare = w + 4 * (taps + 1) * LANES
-                        store(spare, 0, a)
-                        store(spare, LANES, b)
-                        store(spare, 2 * LANES, c)
-                        store(spare, 3 * LANES, d)
+                    if num_valid == LANES and column + 4 <= width:
+                        store(out, column * channels, sum0)
+                        store(out, (column + 1) * channels, sum1)
+                        store(out, (column + 2) * channels, sum2)
+                        store(out, (column + 3) * channels, sum3)
+                    else:  # a partial vector or block: store only the valid elements
+                        spare = weight_tile + 4 * (taps + 1) * LANES
+                        store(spare, 0, sum0)
+                        store(spare, LANES, sum1)
+                        store(spare, 2 * LANES, sum2)
+                        store(spare, 3 * LANES, sum3)
                         for s in range(min(4, width - column)):
-                            for j in range(real):
+                            for j in range(num_valid):
                                 put(out, (column + s) * channels + j, get(spare, s * LANES + j))
 
 
@@ -151,27 +162,29 @@ def _products(
     x_strides: tuple[int, ...],
     grad_y: int,
     grad_strides: tuple[int, ...],
-    own: int,
+    parameter_grads: int,
     padded: int,
     scratch: int,
 ) -> None:
-    """dweight = sum over positions of dy times the x under the tap; dbias = sum of dy."""
+    """Write dweight (the sum of dy times the x under each tap) and dbias (the sum of dy) of each batch entry."""
     _, frames, height, width, channels, taps_t, taps_h, taps_w = sizes
     tiles = -(-channels // LANES)
     taps = taps_t * taps_h * taps_w
-    wide, high = width + taps_w - 1 + 3, height + taps_h - 1
+    padded_width, padded_height = width + taps_w - 1 + 3, height + taps_h - 1
     dy, dw = scratch + 4 * padded, scratch + 8 * padded
     for task in range(first, end):
         batch, channel = task // tiles, task % tiles * LANES
-        real = min(LANES, channels - channel)
+        num_valid = min(LANES, channels - channel)
         _collect(x, x_strides, sizes, batch, channel, scratch)
         _collect(grad_y, grad_strides, sizes, batch, channel, dy)
         for tap in range(taps + 1):
             store(dw, tap * LANES, splat(ZERO))
         for t in range(frames):
             for row in range(height):
-                grads = dy + 4 * LANES * (((t + taps_t // 2) * high + row + taps_h // 2) * wide + taps_w // 2)
-                # sum row by row: adding numbers one by one would lose digits
+                grads = dy + 4 * LANES * (
+                    ((t + taps_t // 2) * padded_height + row + taps_h // 2) * padded_width + taps_w // 2
+                )
+                # Sum row by row, which loses less precision than one running sum.
                 total = splat(ZERO)
                 for column in range(width):
                     total = total + load(grads, column * LANES)
@@ -179,18 +192,18 @@ def _products(
                 tap = 0
                 for i in range(taps_t):
                     for j in range(taps_h):
-                        line = scratch + 4 * LANES * (((t + i) * high + row + j) * wide)
+                        line = scratch + 4 * LANES * (((t + i) * padded_height + row + j) * padded_width)
                         for k in range(taps_w):
                             # beyond the row dy is zero, so blocks of four may overrun it
-                            a, b, c, d = splat(ZERO), splat(ZERO), splat(ZERO), splat(ZERO)
+                            sum0, sum1, sum2, sum3 = splat(ZERO), splat(ZERO), splat(ZERO), splat(ZERO)
                             for column in range(0, width, 4):
-                                g, v = grads + 4 * column * LANES, line + 4 * (column + k) * LANES
-                                a = fma(load(g, 0), load(v, 0), a)
-                                b = fma(load(g, LANES), load(v, LANES), b)
-                                c = fma(load(g, 2 * LANES), load(v, 2 * LANES), c)
-                                d = fma(load(g, 3 * LANES), load(v, 3 * LANES), d)
-                            store(dw, tap * LANES, load(dw, tap * LANES) + ((a + b) + (c + d)))
+                                dy_block, x_block = grads + 4 * column * LANES, line + 4 * (column + k) * LANES
+                                sum0 = fma(load(dy_block, 0), load(x_block, 0), sum0)
+                                sum1 = fma(load(dy_block, LANES), load(x_block, LANES), sum1)
+                                sum2 = fma(load(dy_block, 2 * LANES), load(x_block, 2 * LANES), sum2)
+                                sum3 = fma(load(dy_block, 3 * LANES), load(x_block, 3 * LANES), sum3)
+                            store(dw, tap * LANES, load(dw, tap * LANES) + ((sum0 + sum1) + (sum2 + sum3)))
                             tap += 1
-        for j in range(real):
+        for j in range(num_valid):
             for tap in range(taps + 1):
-                put(own, ((batch * channels) + channel + j) * (taps + 1) + tap, get(dw, tap * LANES + j))
+                put(parameter_grads, ((batch * channels) + channel + j) * (taps + 1) + tap, get(dw, tap * LANES + j))

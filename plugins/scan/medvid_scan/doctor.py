@@ -1,4 +1,4 @@
-"""The checks of ``medvid-run doctor``: whether every backend on this machine computes the scan as defined."""
+"""The checks of ``medvid-run doctor``: compare every scan backend on this machine with the float64 reference."""
 
 import functools
 import importlib.metadata
@@ -13,23 +13,23 @@ import torch
 from torch import Tensor
 
 from medvid_scan import conv
-from medvid_scan.backends import BACKENDS, absence, interpreted, is_fusing_enabled, misfit
+from medvid_scan.backends import BACKENDS, absence, explain_incompatibility, is_fusing_enabled, is_triton_interpreted
 from medvid_scan.depthwise import depthwise_conv
 from medvid_scan.mamba import SpatioTemporalMixer
 from medvid_scan.scan import grouped_scan
 
-LIMITS: Mapping[torch.dtype, float] = {torch.float32: 2e-5, torch.bfloat16: 8e-3, torch.float16: 1e-3}
-"""Largest allowed relative error by type of u; in half precision one unit in the last place of the result."""
+ERROR_LIMITS: Mapping[torch.dtype, float] = {torch.float32: 2e-5, torch.bfloat16: 8e-3, torch.float16: 1e-3}
+"""Largest allowed relative error by dtype of u; in half precision, one unit in the last place of the result."""
 
 MIXER_ROUNDINGS = 8
-"""The error of a mixer is divided by this: it rounds what passes between its steps, forward and backward."""
+"""The error of a whole mixer is divided by this, since it rounds its intermediate results, forward and backward."""
 
 LIBRARIES = ("medvid-scan", "torch", "numba", "triton", "mamba-ssm")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Case:
-    """A problem on which backends are compared.
+class ScanCase:
+    """The sizes and options of a scan on which backends are compared.
 
     Attributes:
         length: number of positions L.
@@ -37,11 +37,11 @@ class Case:
         batch: batch size B.
         groups: number of groups G.
         channels: channels R per group.
-        softplus: whether delta passes through softplus, after a bias; otherwise delta is drawn positive.
-        gate: whether z and D are given.
+        softplus: whether delta passes through softplus, after a bias; otherwise delta is sampled positive.
+        gate: whether the gate z and the skip weights D are given.
         start: whether an initial state is given.
         through_last: whether gradients also flow through the last state.
-        order: whether every group visits the positions in a random order of its own.
+        order: whether every group scans the positions in a different random order.
         by_position: whether the channels of a position are contiguous in memory, as in the mixers.
     """
 
@@ -59,11 +59,11 @@ class Case:
 
 
 CASES = (
-    Case(length=1, states=5, channels=3),
-    Case(length=63, states=1, groups=2, channels=3, softplus=True, start=True),
-    Case(length=65, states=16, batch=2, channels=17, softplus=True, gate=True, start=True, by_position=True),
-    Case(length=257, states=5, groups=3, channels=5, gate=True, order=True),
-    Case(
+    ScanCase(length=1, states=5, channels=3),
+    ScanCase(length=63, states=1, groups=2, channels=3, softplus=True, start=True),
+    ScanCase(length=65, states=16, batch=2, channels=17, softplus=True, gate=True, start=True, by_position=True),
+    ScanCase(length=257, states=5, groups=3, channels=5, gate=True, order=True),
+    ScanCase(
         length=257,
         states=16,
         groups=3,
@@ -77,50 +77,50 @@ CASES = (
 )
 """Sizes at which kernels tend to fail: a single step, just under and over a chunk of 64, no multiple of a vector."""
 
-SPEED = Case(length=1024, states=16, channels=128, softplus=True, gate=True)
+SPEED_CASE = ScanCase(length=1024, states=16, channels=128, softplus=True, gate=True)
 """The problem on which speed is measured."""
 
-ENOUGH_S = 0.5
+TIMING_BUDGET_S = 0.5
 """No new round of timing starts after this many seconds."""
 
 
 @dataclass(frozen=True)
-class Problem:
+class ScanProblem:
     """Inputs by name, the order of each group, and the incoming gradients of y and the last state."""
 
     inputs: Mapping[str, Tensor]
     order: Tensor | None
     grads: tuple[Tensor, ...]
 
-    def to(self, device: torch.device | str, dtype: torch.dtype | None = None) -> Problem:
+    def to(self, device: torch.device | str, dtype: torch.dtype | None = None) -> ScanProblem:
         """Return a copy on another device, with all tensors of one type."""
-        return Problem(
+        return ScanProblem(
             {name: x.to(device, dtype) for name, x in self.inputs.items()},
             None if self.order is None else self.order.to(device),
             tuple(grad.to(device, dtype) for grad in self.grads),
         )
 
 
-def versions() -> dict[str, str]:
+def get_versions() -> dict[str, str]:
     """Return the versions of all software that affects the scan."""
-    found = {"python": platform.python_version()}
+    version_by_name = {"python": platform.python_version()}
     for name in LIBRARIES:
         try:
-            found[name] = importlib.metadata.version(name)
+            version_by_name[name] = importlib.metadata.version(name)
         except importlib.metadata.PackageNotFoundError:
-            found[name] = "absent"
-    return found
+            version_by_name[name] = "absent"
+    return version_by_name
 
 
-def devices() -> dict[str, str]:
+def describe_devices() -> dict[str, str]:
     """Return the devices that PyTorch can use here, with descriptions."""
     capability = torch.backends.cpu.get_cpu_capability()
-    found = {"cpu": f"{platform.machine()}, {capability}"}
+    descriptions = {"cpu": f"{platform.machine()}, {capability}"}
     for index in range(torch.cuda.device_count() if torch.cuda.is_available() else 0):
-        found[f"cuda:{index}"] = torch.cuda.get_device_name(index)
+        descriptions[f"cuda:{index}"] = torch.cuda.get_device_name(index)
     if torch.backends.mps.is_available():
-        found["mps"] = "Apple's GPU"
-    return found
+        descriptions["mps"] = "Apple's GPU"
+    return descriptions
 
 
 def pairs() -> list[tuple[str, str]]:
@@ -129,130 +129,140 @@ def pairs() -> list[tuple[str, str]]:
         (name, device)
         for name in BACKENDS
         if absence(name) is None
-        for device in devices()
-        if misfit(name, torch.device(device), torch.float32) is None
+        for device in describe_devices()
+        if explain_incompatibility(name, torch.device(device), torch.float32) is None
     ]
 
 
-def check(backend: str, device: str) -> dict[str, Any]:
-    """Compare a backend with the definition on `CASES`, in every type it takes, and time it.
+def check_backend(backend: str, device: str) -> dict[str, Any]:
+    """Compare a backend with the reference on `CASES`, in every dtype that it accepts, and time it.
 
     Triton's interpreter gets fewer and smaller cases, in float32 only, and is not timed.
 
     Returns:
-        The findings as ``--json`` prints them: the worst ``errors`` by the name of u's type, any ``problem`` in one
-        line, and the speed of forward and backward together unless there is a problem.
+        The results as ``--json`` prints them: the worst ``errors`` by dtype of u, any ``problem`` in one line, and,
+        unless there is a problem, the speed of the forward and backward pass together.
     """
     errors = {}
-    wrong = []
+    problems = []
     speed = None
+    dtypes = [torch.float32] if _is_interpreted(backend) else list(ERROR_LIMITS)
     try:
-        for dtype in [torch.float32] if _simulated(backend) else LIMITS:
-            if misfit(backend, torch.device(device), dtype) is None:
+        for dtype in dtypes:
+            if explain_incompatibility(backend, torch.device(device), dtype) is None:
                 name = str(dtype).removeprefix("torch.")
-                limit = LIMITS[dtype]
-                error, where = _compare(backend, device, dtype)
+                limit = ERROR_LIMITS[dtype]
+                error, location = _compare_with_reference(backend, device, dtype)
                 worst = error if math.isfinite(error) else None  # JSON has no infinity
-                errors[name] = {"worst": worst, "where": where, "limit": limit}
+                errors[name] = {"worst": worst, "where": location, "limit": limit}
                 if error > limit:
-                    wrong.append(f"{name}: relative error {error:.1e} in {where}, the limit is {limit:.0e}")
-        speed = None if wrong or _simulated(backend) else _speed(backend, device)
+                    problems.append(f"{name}: relative error {error:.1e} in {location}, the limit is {limit:.0e}")
+        speed = None if problems or _is_interpreted(backend) else _measure_speed(backend, device)
     except Exception as failure:  # any error: reporting it is the purpose of this check
-        wrong = [f"{type(failure).__name__}: {' '.join(str(failure).split())}"]
-    problem = "; ".join(wrong) or None
-    return {"device": device, "ok": not wrong, "problem": problem, "errors": errors, "speed_relative_to_torch": speed}
+        problems = [f"{type(failure).__name__}: {' '.join(str(failure).split())}"]
+    problem = "; ".join(problems) or None
+    return {
+        "device": device,
+        "ok": not problems,
+        "problem": problem,
+        "errors": errors,
+        "speed_relative_to_torch": speed,
+    }
 
 
-def random_problem(case: Case, dtype: torch.dtype) -> Problem:
-    """A random problem; tensors that a layer keeps in float32 are float32 here too."""
-    g = torch.Generator().manual_seed(0)
-    sequence = (case.batch, case.groups, case.channels, case.length)
-    weights = (case.batch, case.groups, case.states, case.length)
-    state = (case.batch, case.groups, case.channels, case.states)
-    parameter = sequence[1:3]
+def make_random_problem(case: ScanCase, dtype: torch.dtype) -> ScanProblem:
+    """Return seeded random inputs for a case. Tensors that a layer keeps in float32 are float32 here too."""
+    generator = torch.Generator().manual_seed(0)
+    sequence_shape = (case.batch, case.groups, case.channels, case.length)
+    bc_shape = (case.batch, case.groups, case.states, case.length)
+    state_shape = (case.batch, case.groups, case.channels, case.states)
+    parameter_shape = sequence_shape[1:3]
 
-    def normal(*shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
-        x = torch.randn(shape, generator=g).to(dtype)
+    def sample_normal(*shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
+        x = torch.randn(shape, generator=generator).to(dtype)
         by_position = case.by_position and shape[-1] == case.length
         return x.transpose(-1, -2).contiguous().transpose(-1, -2) if by_position else x
 
-    delta = normal(*sequence, dtype=dtype)
+    delta = sample_normal(*sequence_shape, dtype=dtype)
     inputs = {
-        "u": normal(*sequence, dtype=dtype),
+        "u": sample_normal(*sequence_shape, dtype=dtype),
         "delta": delta if case.softplus else delta.abs() / 2,
-        "A": -2 * torch.rand(state[1:], generator=g),  # some states decay slowly, and so reach across chunks
-        "B": normal(*weights, dtype=dtype),
-        "C": normal(*weights, dtype=dtype),
+        "A": -2
+        * torch.rand(state_shape[1:], generator=generator),  # some states decay slowly, and so reach across chunks
+        "B": sample_normal(*bc_shape, dtype=dtype),
+        "C": sample_normal(*bc_shape, dtype=dtype),
     }
     if case.gate:
-        inputs |= {"D": normal(*parameter), "z": normal(*sequence, dtype=dtype)}
+        inputs |= {"D": sample_normal(*parameter_shape), "z": sample_normal(*sequence_shape, dtype=dtype)}
     if case.softplus:
-        inputs["delta_bias"] = normal(*parameter)
+        inputs["delta_bias"] = sample_normal(*parameter_shape)
     if case.start:
-        inputs["initial_state"] = normal(*state)
-    order = torch.stack([torch.randperm(case.length, generator=g) for _ in range(case.groups)]).int()
-    grads = (normal(*sequence, dtype=dtype), normal(*state))
-    return Problem(inputs, order if case.order else None, grads[: 1 + case.through_last])
+        inputs["initial_state"] = sample_normal(*state_shape)
+    order = torch.stack([torch.randperm(case.length, generator=generator) for _ in range(case.groups)]).int()
+    grads = (sample_normal(*sequence_shape, dtype=dtype), sample_normal(*state_shape))
+    if not case.through_last:
+        return ScanProblem(inputs, order if case.order else None, grads[:1])
+    return ScanProblem(inputs, order if case.order else None, grads)
 
 
-def differentiate(problem: Problem, compute: Callable[..., Sequence[Tensor]]) -> dict[str, Tensor]:
-    """Return what a function makes of the inputs, which is y and perhaps the last state, and the gradient of each."""
+def differentiate(problem: ScanProblem, compute: Callable[..., Sequence[Tensor]]) -> dict[str, Tensor]:
+    """Run a function forward and backward. Return y, the last state if there is one, and each input's gradient."""
     inputs = {name: x.detach().requires_grad_() for name, x in problem.inputs.items()}
     outputs = compute(**inputs)
     grads = torch.autograd.grad(outputs[: len(problem.grads)], [*inputs.values()], problem.grads)
-    found = {name: x.detach() for name, x in zip(("y", "last state"), outputs, strict=False)}
-    return found | {f"the gradient of {name}": grad for name, grad in zip(inputs, grads, strict=True)}
+    results = {name: x.detach() for name, x in zip(("y", "last state"), outputs, strict=False)}
+    return results | {f"the gradient of {name}": grad for name, grad in zip(inputs, grads, strict=True)}
 
 
-def solve(problem: Problem, softplus: bool, backend: str) -> dict[str, Tensor]:
-    """`differentiate` the scan."""
+def differentiate_scan(problem: ScanProblem, softplus: bool, backend: str) -> dict[str, Tensor]:
+    """Return the outputs and gradients of the scan."""
     scan = functools.partial(grouped_scan, delta_softplus=softplus, order=problem.order, backend=backend)
     return differentiate(problem, scan)
 
 
-def _convolve(problem: Problem, backend: str) -> dict[str, Tensor]:
-    """`differentiate` the convolution in front of the scan."""
+def _differentiate_conv(problem: ScanProblem, backend: str) -> dict[str, Tensor]:
+    """Return the output and gradients of the causal convolution that precedes the scan."""
     return differentiate(problem, lambda **x: [conv.grouped_causal_conv(**x, order=problem.order, backend=backend)])
 
 
 @functools.cache
-def _wanted(case: Case, dtype: torch.dtype) -> dict[str, Tensor]:
-    return solve(random_problem(case, dtype).to("cpu", torch.float64), case.softplus, "reference")
+def _compute_scan_reference(case: ScanCase, dtype: torch.dtype) -> dict[str, Tensor]:
+    return differentiate_scan(make_random_problem(case, dtype).to("cpu", torch.float64), case.softplus, "reference")
 
 
 @functools.cache
-def _conv_problem(case: Case, dtype: torch.dtype) -> Problem:
+def _make_conv_problem(case: ScanCase, dtype: torch.dtype) -> ScanProblem:
     """The convolution of u, with the orders and incoming gradients of the scan's problem."""
-    scan = random_problem(case, dtype)
-    g = torch.Generator().manual_seed(1)
-    weight = torch.randn(case.groups, case.channels, 4, generator=g)
+    scan = make_random_problem(case, dtype)
+    generator = torch.Generator().manual_seed(1)
+    weight = torch.randn(case.groups, case.channels, 4, generator=generator)
     inputs = {"x": scan.inputs["u"][:, 0], "weight": weight, "bias": weight.mean(-1)}
-    return Problem(inputs, scan.order, scan.grads[:1])
+    return ScanProblem(inputs, scan.order, scan.grads[:1])
 
 
 @functools.cache
-def _conv_wanted(case: Case, dtype: torch.dtype) -> dict[str, Tensor]:
-    return _convolve(_conv_problem(case, dtype).to("cpu", torch.float64), "reference")
+def _compute_conv_reference(case: ScanCase, dtype: torch.dtype) -> dict[str, Tensor]:
+    return _differentiate_conv(_make_conv_problem(case, dtype).to("cpu", torch.float64), "reference")
 
 
-def _depthwise(dtype: torch.dtype) -> dict[str, Tensor]:
+def _differentiate_depthwise(dtype: torch.dtype) -> dict[str, Tensor]:
     """Return y and the gradients of the convolution of tokens: PyTorch's in float64, the kernel's in float32."""
-    g = torch.Generator().manual_seed(2)
+    generator = torch.Generator().manual_seed(2)
     shapes = {"x": (2, 3, 7, 5, 17), "weight": (17, 3, 3, 3), "bias": (17,)}
-    inputs = {name: torch.randn(shape, generator=g) for name, shape in shapes.items()}
-    problem = Problem(inputs, None, (torch.randn(shapes["x"], generator=g),))
+    inputs = {name: torch.randn(shape, generator=generator) for name, shape in shapes.items()}
+    problem = ScanProblem(inputs, None, (torch.randn(shapes["x"], generator=generator),))
     return differentiate(problem.to("cpu", dtype), lambda **x: [depthwise_conv(**x)])
 
 
-def _mix(backend: str, device: str, dtype: torch.dtype, rounding: torch.dtype) -> dict[str, Tensor]:
+def _differentiate_mixer(backend: str, device: str, dtype: torch.dtype, rounding: torch.dtype) -> dict[str, Tensor]:
     """Return the output and the gradients of a whole mixer with three orders, whose inputs are rounded to a type."""
-    g = torch.Generator().manual_seed(3)
-    width, states, frames, length = (4, 2, 3, 9) if _simulated("triton") else (40, 16, 5, 135)
+    generator = torch.Generator().manual_seed(3)
+    width, states, frames, length = (4, 2, 3, 9) if _is_interpreted("triton") else (40, 16, 5, 135)
     with torch.device("meta"):  # its own initialisation would draw from the global generator
         mixer = SpatioTemporalMixer(width, states, scan_backend=backend)
     shapes = {"tokens": (2, length, width)} | {name: x.shape for name, x in mixer.named_parameters()}
-    inputs = {name: torch.randn(shape, generator=g) / math.sqrt(shape[-1]) for name, shape in shapes.items()}
-    problem = Problem(inputs, None, (torch.randn(shapes["tokens"], generator=g),)).to("cpu", rounding)
+    inputs = {name: torch.randn(shape, generator=generator) / math.sqrt(shape[-1]) for name, shape in shapes.items()}
+    problem = ScanProblem(inputs, None, (torch.randn(shapes["tokens"], generator=generator),)).to("cpu", rounding)
 
     def compute(tokens: Tensor, **parameters: Tensor) -> list[Tensor]:
         return [torch.func.functional_call(mixer, parameters, (tokens, frames))]
@@ -260,67 +270,73 @@ def _mix(backend: str, device: str, dtype: torch.dtype, rounding: torch.dtype) -
     return differentiate(problem.to(device, dtype), compute)
 
 
-def _compare(backend: str, device: str, dtype: torch.dtype) -> tuple[float, str]:
-    """Compare a backend with the definition on all cases; return the `worst_error`."""
-    found = []
-    for case in _cases(backend):
-        got = solve(random_problem(case, dtype).to(device), case.softplus, backend)
-        found.append(worst_error(got, _wanted(case, dtype), f"at length {case.length}"))
+def _compare_with_reference(backend: str, device: str, dtype: torch.dtype) -> tuple[float, str]:
+    """Compare a backend with the reference on all cases, and return the largest error with its location."""
+    errors = []
+    for case in _select_cases(backend):
+        actual = differentiate_scan(make_random_problem(case, dtype).to(device), case.softplus, backend)
+        errors.append(find_worst_error(actual, _compute_scan_reference(case, dtype), f"at length {case.length}"))
         if backend in conv.MODULES:
-            got = _convolve(_conv_problem(case, dtype).to(device), backend)
-            found.append(worst_error(got, _conv_wanted(case, dtype), f"of the convolution at length {case.length}"))
+            actual = _differentiate_conv(_make_conv_problem(case, dtype).to(device), backend)
+            errors.append(
+                find_worst_error(
+                    actual, _compute_conv_reference(case, dtype), f"of the convolution at length {case.length}"
+                )
+            )
     if backend == "cpu" and dtype == torch.float32:  # the only type that our kernel computes in
-        wanted = _depthwise(torch.float64)
-        found.append(worst_error(_depthwise(torch.float32), wanted, "of the depth-wise convolution"))
-    if backend == "triton" and is_fusing_enabled():  # mixers then have kernels of their own
-        wanted = _mix("reference", "cpu", torch.float64, dtype)
-        error, where = worst_error(_mix(backend, device, dtype, dtype), wanted, "of a mixer")
-        found.append((error / MIXER_ROUNDINGS, where))
-    return max(found)
+        expected = _differentiate_depthwise(torch.float64)
+        errors.append(
+            find_worst_error(_differentiate_depthwise(torch.float32), expected, "of the depth-wise convolution")
+        )
+    if backend == "triton" and is_fusing_enabled():  # mixers then use the fused kernels
+        expected = _differentiate_mixer("reference", "cpu", torch.float64, dtype)
+        error, location = find_worst_error(_differentiate_mixer(backend, device, dtype, dtype), expected, "of a mixer")
+        errors.append((error / MIXER_ROUNDINGS, location))
+    return max(errors)
 
 
-def _cases(backend: str) -> list[Case]:
+def _select_cases(backend: str) -> list[ScanCase]:
     """Return the cases a backend is compared on."""
     if backend == "mamba_ssm":  # it takes no initial state and gives no gradient through the last one
         return [replace(case, start=False, through_last=False) for case in CASES]
-    if _simulated(backend):  # a thousand times slower
+    if _is_interpreted(backend):  # a thousand times slower
         return [replace(case, batch=1, states=min(case.states, 2)) for case in CASES[:-1]]
     return [*CASES]
 
 
-def _simulated(backend: str) -> bool:
-    return backend == "triton" and interpreted()
+def _is_interpreted(backend: str) -> bool:
+    return backend == "triton" and is_triton_interpreted()
 
 
-def worst_error(found: Mapping[str, Tensor], wanted: Mapping[str, Tensor], when: str) -> tuple[float, str]:
+def find_worst_error(actual: Mapping[str, Tensor], expected: Mapping[str, Tensor], context: str) -> tuple[float, str]:
     """Return the largest error, relative to the largest expected value, and where it occurred."""
     errors = []
-    for name, want in wanted.items():
-        got = found[name]
-        if got.shape != want.shape:
-            raise ValueError(f"{name} {when} has shape {tuple(got.shape)}, not {tuple(want.shape)}.")
-        scale = want.abs().max().clamp(min=torch.finfo(want.dtype).tiny)
-        error = float((got.cpu().double() - want).abs().max() / scale)
-        errors.append((math.inf if math.isnan(error) else error, f"{name} {when}"))
+    for name, reference in expected.items():
+        result = actual[name]
+        if result.shape != reference.shape:
+            raise ValueError(f"{name} {context} has shape {tuple(result.shape)}, not {tuple(reference.shape)}.")
+        scale = reference.abs().max().clamp(min=torch.finfo(reference.dtype).tiny)
+        error = float((result.cpu().double() - reference).abs().max() / scale)
+        errors.append((math.inf if math.isnan(error) else error, f"{name} {context}"))
     return max(errors)
 
 
-def _speed(backend: str, device: str) -> float:
+def _measure_speed(backend: str, device: str) -> float:
     """Return the speed as a multiple of backend ``torch``'s; both are timed in turn, the best time of each counts."""
-    problem = random_problem(SPEED, torch.float32).to(device)
+    problem = make_random_problem(SPEED_CASE, torch.float32).to(device)
     best = {"torch": math.inf, backend: math.inf}
     started = time.perf_counter()
     for _ in range(5):
         for name in best:
-            before = now(device)
-            solve(problem, SPEED.softplus, name)
-            best[name] = min(best[name], now(device) - before)
-        if time.perf_counter() - started > ENOUGH_S:
+            before = get_synchronised_time(device)
+            differentiate_scan(problem, SPEED_CASE.softplus, name)
+            best[name] = min(best[name], get_synchronised_time(device) - before)
+        if time.perf_counter() - started > TIMING_BUDGET_S:
             break
     return best["torch"] / best[backend]
 
 
-def now(device: str) -> float:
+def get_synchronised_time(device: str) -> float:
     """Return the time in seconds, once the device has finished its work."""
     if device != "cpu":
         torch.accelerator.synchronize(device)

@@ -1,4 +1,4 @@
-"""``medvid-run doctor --benchmark``: run the measurements, and write them as a page that can be sent in."""
+"""``medvid-run doctor --benchmark``: time the scan and a training step, and write an anonymous Markdown report."""
 
 import contextlib
 import dataclasses
@@ -23,11 +23,11 @@ from medvid_core import ConfigError, ModelSpec
 from medvid_core.plugins import registry
 from medvid_core.runtime.stopping import end_with_parent
 from medvid_scan import doctor, doctor_steps, timing
-from medvid_scan.timing import Row
+from medvid_scan.timing import BenchmarkRow
 
-SYSTEMS = ("vivim", "medivista-sam", "two-stream", "cnn-mamba")
+DEFAULT_MODELS = ("vivim", "medivista-sam", "two-stream", "cnn-mamba")
 
-METHOD = """\
+METHOD_TEXT = """\
 Times are medians, after two calls that are not timed. A scan is forward and backward; its size is batch x channels x
 length, and its error the worst of all outputs and gradients, relative to backend `torch` in float64. A step is network,
 loss, backward pass and optimiser, with random weights and PyTorch's default switches; its size is batch x frames x
@@ -36,46 +36,58 @@ of all tensors on CUDA, what the driver holds on Apple's GPU, and the peak of th
 
 
 class Benchmark:
-    """The measurements on the device that training would use.
+    """A benchmark on the device that training would use.
 
     Args:
-        models: their names; none for those of `SYSTEMS` that are installed.
-        preset: of the models; None for ``full`` on a GPU and ``small`` on a CPU.
-        out: the page to write; None for a new file in the working directory.
+        models: the names of the models; empty for those of `DEFAULT_MODELS` that are installed.
+        preset: the models' preset; None for ``full`` on a GPU and ``small`` on a CPU.
+        out: the report file; None for a new file in the working directory.
 
     Raises:
-        PluginError: a model is unknown. ConfigError: the page cannot be written.
+        PluginError: a model is unknown.
+        ConfigError: the report cannot be written.
     """
 
     def __init__(self, models: Sequence[str], preset: str | None, out: Path | None) -> None:
         for name in models:
             registry().get(ModelSpec, name)
-        self.models = list(models or SYSTEMS)
-        self.absent = [] if models else [name for name in SYSTEMS if name not in registry().names("model")]
+        self.models = list(models or DEFAULT_MODELS)
+        self.missing_models = (
+            [] if models else [name for name in DEFAULT_MODELS if name not in registry().names("model")]
+        )
         device = create_accelerator().device
         self.device = f"cuda:{torch.cuda.current_device()}" if device.type == "cuda" else device.type
         self.preset = preset or ("small" if self.device == "cpu" else "full")
         self.dtypes = ["float32", "bfloat16"] if has_bfloat16(self.device) else ["float32"]
-        self.scans: list[Row] = []
-        self.steps = [Row(subject=name, note="not installed") for name in self.absent]
-        self.out = out or next(path for path in _names() if not path.exists())
+        self.scans: list[BenchmarkRow] = []
+        self.steps = [BenchmarkRow(subject=name, note="not installed") for name in self.missing_models]
+        self.out = out or next(path for path in _iterate_report_paths() if not path.exists())
         if self.out.is_dir() or not os.access(self.out if self.out.exists() else self.out.parent, os.W_OK):
             raise ConfigError(f"{self.out} cannot be written. Give --out a file in a folder that you can write to.")
 
-    def run(self, found: dict[str, Any]) -> None:
-        """Measure, and write the page after each result; ``found`` is what the checks of ``doctor`` have found."""
-        for rows, blank, *job in self._jobs():
-            print(f"measuring {blank.subject} {blank.dtype}".strip(), file=sys.stderr)
-            rows += [dataclasses.replace(row, note=anonymous(row.note)) for row in isolated(blank, *job)]
-            self.out.write_text(self.page(found), "utf-8")
+    def run(self, checks: dict[str, Any]) -> None:
+        """Run all measurements, rewriting the report after each. ``checks`` are the results of ``doctor``."""
+        for rows, empty_row, *job in self._iterate_jobs():
+            print(f"measuring {empty_row.subject} {empty_row.dtype}".strip(), file=sys.stderr)
+            rows += [dataclasses.replace(row, note=anonymise(row.note)) for row in run_in_subprocess(empty_row, *job)]
+            self.out.write_text(self.format_page(checks), "utf-8")
 
-    def _jobs(self) -> Iterator[tuple[Any, ...]]:
+    def _iterate_jobs(self) -> Iterator[tuple[Any, ...]]:
+        """Yield for each measurement the list for its rows, an empty row, the function to run, and its arguments."""
         for name, case in timing.LAYERS.items():
-            yield self.scans, Row(subject=name), timing.scan_rows, name, case, self.device, self.dtypes
-        for model in (name for name in self.models if name not in self.absent):
+            yield self.scans, BenchmarkRow(subject=name), timing.benchmark_scan, name, case, self.device, self.dtypes
+        for model in (name for name in self.models if name not in self.missing_models):
             for dtype in self.dtypes:
-                blank = Row(subject=model, dtype=dtype)
-                yield self.steps, blank, doctor_steps.step_rows, model, self.preset, self.device, dtype
+                empty_row = BenchmarkRow(subject=model, dtype=dtype)
+                yield (
+                    self.steps,
+                    empty_row,
+                    doctor_steps.benchmark_training_step,
+                    model,
+                    self.preset,
+                    self.device,
+                    dtype,
+                )
 
     @property
     def ok(self) -> bool:
@@ -87,57 +99,65 @@ class Benchmark:
         rows = {name: [dataclasses.asdict(row) for row in getattr(self, name)] for name in ("scans", "steps")}
         return {"device": self.device, "preset": self.preset, **rows}
 
-    def page(self, found: dict[str, Any]) -> str:
-        """Return the page, in Markdown. It names no host, user or path."""
+    def format_page(self, checks: dict[str, Any]) -> str:
+        """Return the report, in Markdown. It names no host, user or path."""
         facts = [
-            f"Device: {hardware(self.device)}",
-            f"System: {platform.system()} {platform.machine()}, {os.cpu_count()} CPUs, {found['threads']} threads",
-            "Versions: " + ", ".join(f"{name} {version}" for name, version in found["versions"].items()),
+            f"Device: {describe_hardware(self.device)}",
+            f"System: {platform.system()} {platform.machine()}, {os.cpu_count()} CPUs, {checks['threads']} threads",
+            "Versions: " + ", ".join(f"{name} {version}" for name, version in checks["versions"].items()),
         ]
-        for backend in found["backends"]:
-            verdicts = [f"{each['problem'] or 'agrees'} on {each['device']}" for each in backend["checks"]]
-            facts.append(f"Backend `{backend['name']}`: {anonymous(backend['absence'] or ', '.join(verdicts))}")
+        for backend in checks["backends"]:
+            verdicts = [f"{check['problem'] or 'agrees'} on {check['device']}" for check in backend["checks"]]
+            facts.append(f"Backend `{backend['name']}`: {anonymise(backend['absence'] or ', '.join(verdicts))}")
         if "bfloat16" not in self.dtypes:
             facts.append("bfloat16 is left out: this device would only emulate it")
-        parts = [
+        sections = [
             "# medvid benchmark",
             "\n".join(f"- {fact}" for fact in facts),
             "## The scan",
-            _table("layer", self.scans),
+            _format_table("layer", self.scans),
             f"## A training step, preset {self.preset}",
-            _table("model", self.steps),
-            METHOD,
+            _format_table("model", self.steps),
+            METHOD_TEXT,
         ]
-        return "\n\n".join(parts) + "\n"
+        return "\n\n".join(sections) + "\n"
 
 
-def _names() -> Iterator[Path]:
+def _iterate_report_paths() -> Iterator[Path]:
     yield Path("medvid-benchmark.md")
     yield from (Path(f"medvid-benchmark-{number}.md") for number in range(2, sys.maxsize))
 
 
-def isolated(blank: Row, measure: Callable[..., list[Row]], *arguments: Any) -> list[Row]:
-    """Measure in a new process: a kernel that crashes, or a lack of memory, then costs only this row."""
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), _begin, (torch.get_num_threads(),)) as pool:
+def run_in_subprocess(
+    empty_row: BenchmarkRow, measure: Callable[..., list[BenchmarkRow]], *arguments: Any
+) -> list[BenchmarkRow]:
+    """Measure in a new process, so that a crashing kernel or a lack of memory loses only this row."""
+    with ProcessPoolExecutor(
+        1, multiprocessing.get_context("spawn"), _initialise_worker, (torch.get_num_threads(),)
+    ) as pool:
         try:
-            return pool.submit(guarded, blank, measure, *arguments).result()
+            return pool.submit(run_catching_errors, empty_row, measure, *arguments).result()
         except BrokenProcessPool:
-            return [dataclasses.replace(blank, note="its process was ended: out of memory, or a crash", failed=True)]
+            return [
+                dataclasses.replace(empty_row, note="its process was ended: out of memory, or a crash", failed=True)
+            ]
 
 
-def _begin(threads: int) -> None:
+def _initialise_worker(threads: int) -> None:
     os.environ["HF_HUB_OFFLINE"] = "1"
     torch.set_num_threads(threads)
     end_with_parent()
 
 
-def guarded(blank: Row, measure: Callable[..., list[Row]], *arguments: Any) -> list[Row]:
-    """Return the rows of a measurement, or one that says what stopped it."""
+def run_catching_errors(
+    empty_row: BenchmarkRow, measure: Callable[..., list[BenchmarkRow]], *arguments: Any
+) -> list[BenchmarkRow]:
+    """Return the rows of a measurement, or a single row with the error that stopped it."""
     try:
         with contextlib.redirect_stdout(sys.stderr):
             return measure(*arguments)
     except Exception as error:  # any error: reporting it is the purpose
-        return [blank.stopped_by(error)]
+        return [empty_row.with_exception(error)]
 
 
 def has_bfloat16(device: str) -> bool:
@@ -147,19 +167,19 @@ def has_bfloat16(device: str) -> bool:
     return bfloat16.has_bfloat16(torch.device(device))
 
 
-def hardware(device: str) -> str:
+def describe_hardware(device: str) -> str:
     """Describe a device."""
-    name = doctor.devices()[device]
+    name = doctor.describe_devices()[device]
     if device == "mps":
         return f"{name}, {torch.mps.recommended_max_memory() / 2**30:.0f} GiB, macOS {platform.mac_ver()[0]}"
     if device == "cpu":
         return f"{describe_device(torch.device(device))}, {torch.backends.cpu.get_cpu_capability()}"
-    card = torch.cuda.get_device_properties(device)
+    gpu = torch.cuda.get_device_properties(device)
     runtime = f"ROCm {torch.version.hip}" if torch.version.hip else f"CUDA {torch.version.cuda}"
-    return f"{name}, {card.total_memory / 2**30:.0f} GiB, compute capability {card.major}.{card.minor}, {runtime}"
+    return f"{name}, {gpu.total_memory / 2**30:.0f} GiB, compute capability {gpu.major}.{gpu.minor}, {runtime}"
 
 
-def anonymous(text: str) -> str:
+def anonymise(text: str) -> str:
     """Return the text of an error without paths, and without the names of host and user."""
     # a folder's name may hold spaces, so a path is taken to reach up to its last separator
     text = re.sub(r"(?<![\w/\\])(?:[A-Za-z]:|~)?[/\\](?=\S)(?:[^'\"\n]*[/\\])?[^\s'\"]*", "<path>", text)
@@ -171,18 +191,22 @@ def anonymous(text: str) -> str:
     return text
 
 
-def _table(subject: str, rows: Sequence[Row]) -> str:
+def _format_table(subject: str, rows: Sequence[BenchmarkRow]) -> str:
     """Return rows as a table; scans get their time as a multiple of mamba-ssm's, if that was measured."""
-    rival = {(row.subject, row.dtype): row.ms for row in rows if row.backend == timing.MAMBA_SSM and row.ms}
-    head = [subject, "size", "type", "scan", "ms", *["time / mamba-ssm's"] * bool(rival), "peak MiB", "error", "note"]
-    lines = [head, ["---"] * len(head)]
+    baseline_ms = {(row.subject, row.dtype): row.ms for row in rows if row.backend == timing.MAMBA_SSM and row.ms}
+    ratio_header = ["time / mamba-ssm's"] if baseline_ms else []
+    header = [subject, "size", "type", "scan", "ms", *ratio_header, "peak MiB", "error", "note"]
+    lines = [header, ["---"] * len(header)]
     for row in rows:
-        other = rival.get((row.subject, row.dtype))
-        ratio = [_number(row.ms / other if row.ms and other else None, ".2f")] * bool(rival)
-        figures = [_number(row.ms, ".2f"), *ratio, _number(row.peak_mib, ".0f"), _number(row.error, ".0e")]
+        figures = [_format_number(row.ms, ".2f")]
+        if baseline_ms:
+            baseline = baseline_ms.get((row.subject, row.dtype))
+            ratio = row.ms / baseline if row.ms and baseline else None
+            figures.append(_format_number(ratio, ".2f"))
+        figures += [_format_number(row.peak_mib, ".0f"), _format_number(row.error, ".0e")]
         lines.append([row.subject, row.size, row.dtype, row.backend, *figures, row.note.replace("|", r"\|")])
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
-def _number(value: float | None, form: str) -> str:
-    return "" if value is None else format(value, form)
+def _format_number(value: float | None, format_spec: str) -> str:
+    return "" if value is None else format(value, format_spec)

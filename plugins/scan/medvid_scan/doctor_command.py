@@ -33,37 +33,37 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``doctor``."""
-    benchmark = _benchmark(arguments)
-    found = examine()
+    benchmark = _create_benchmark(arguments)
+    results = check_backends()
     if not arguments.json:
-        show(found)
+        print_results(results)
     if benchmark is not None:
-        benchmark.run(found)
-        found |= {"ok": found["ok"] and benchmark.ok, "benchmark": benchmark.describe()}
+        benchmark.run(results)
+        results |= {"ok": results["ok"] and benchmark.ok, "benchmark": benchmark.describe()}
         if not arguments.json:
-            print(f"\n{benchmark.page(found)}")
+            print(f"\n{benchmark.format_page(results)}")
         print(f"wrote {benchmark.out}; it names no host, user or path, so you can send it in", file=sys.stderr)
     if arguments.json:
-        print(json.dumps(found, indent=2))
-    if not found["ok"]:
+        print(json.dumps(results, indent=2))
+    if not results["ok"]:
         sys.exit(1)
 
 
-def _benchmark(arguments: argparse.Namespace) -> Benchmark | None:
-    """Return the benchmark that the options ask for; they are checked before anything is measured."""
+def _create_benchmark(arguments: argparse.Namespace) -> Benchmark | None:
+    """Return the requested benchmark, or None. Its options are checked before anything is measured."""
     from medvid_core import ConfigError
 
-    given = {name: getattr(arguments, name, None) for name in ("models", "preset", "out", "medvid_device")}
+    options = {name: getattr(arguments, name, None) for name in ("models", "preset", "out", "medvid_device")}
     if getattr(arguments, "benchmark", False):
         from medvid_scan.doctor_benchmark import Benchmark
 
         return Benchmark(arguments.models, arguments.preset, arguments.out)
-    if unused := [name.removeprefix("medvid_") for name, value in given.items() if value]:
+    if unused := [name.removeprefix("medvid_") for name, value in options.items() if value]:
         raise ConfigError(f"The checks cover every device, and no model. Add --benchmark, or leave out --{unused[0]}.")
     return None
 
 
-def examine() -> dict[str, Any]:
+def check_backends() -> dict[str, Any]:
     """Check every backend on every device, report progress, and return all findings as plain data."""
     import torch
 
@@ -74,77 +74,77 @@ def examine() -> dict[str, Any]:
     checks: dict[str, list[dict[str, Any]]] = {name: [] for name in BACKENDS}
     for name, device in doctor.pairs():
         print(f"checking {name} on {device}", file=sys.stderr)
-        checks[name].append(doctor.check(name, device))
-    listing = []
+        checks[name].append(doctor.check_backend(name, device))
+    backend_results = []
     for name, backend in BACKENDS.items():
-        missing = absence(name)
-        listing.append(
+        unavailability = absence(name)
+        backend_results.append(
             {
                 "name": name,
                 "summary": backend.summary,
-                "present": missing is None,
-                "absence": missing,
-                "install": None if backend.is_installed else _how_to_install(backend),
+                "present": unavailability is None,
+                "absence": unavailability,
+                "install": None if backend.is_installed else _get_install_command(backend),
                 "checks": checks[name],
             }
         )
-    choices = {device: choose_backend("auto", device) for device in doctor.devices()}
+    choices = {device: choose_backend("auto", device) for device in doctor.describe_devices()}
     return {
-        "ok": all(check["ok"] for own in checks.values() for check in own),
-        "versions": doctor.versions(),
+        "ok": all(check["ok"] for backend_checks in checks.values() for check in backend_checks),
+        "versions": doctor.get_versions(),
         "threads": torch.get_num_threads(),
         "devices": [
             {"device": device, "name": name, "auto": {"backend": choice.name, "reason": choice.reason}}
-            for (device, name), choice in zip(doctor.devices().items(), choices.values(), strict=True)
+            for (device, name), choice in zip(doctor.describe_devices().items(), choices.values(), strict=True)
         ],
         "unusable_card": unusable_card() or None,
-        "backends": listing,
+        "backends": backend_results,
     }
 
 
-def _how_to_install(backend: Backend) -> str:
+def _get_install_command(backend: Backend) -> str:
     """Return the command that installs a backend into this environment."""
     from medvid.system.packages import install_command
 
     return backend.install_here if backend.installer else install_command(backend.module)
 
 
-def show(found: dict[str, Any]) -> None:
-    """Print what `examine` returned: a table, and below it everything too long for a table."""
+def print_results(results: dict[str, Any]) -> None:
+    """Print what `check_backends` returned: a table, and below it everything too long for a table."""
     from rich.console import Console
 
     console = Console(soft_wrap=True, highlight=False, markup=False, emoji=False)
-    versions = ", ".join(f"{name} {version}" for name, version in found["versions"].items())
-    console.print(f"{versions}; {found['threads']} threads")
-    for device in found["devices"]:
+    versions = ", ".join(f"{name} {version}" for name, version in results["versions"].items())
+    console.print(f"{versions}; {results['threads']} threads")
+    for device in results["devices"]:
         console.print(f"{device['device']:<8} {device['name']}")
-    if found.get("unusable_card"):
-        console.print(f"warning  {found['unusable_card']}")
+    if results.get("unusable_card"):
+        console.print(f"warning  {results['unusable_card']}")
     console.print()
-    console.print(_table(found["backends"]))
+    console.print(_build_table(results["backends"]))
     console.print("errors are relative: the worst of all outputs and gradients")
     console.print("speed is for forward and backward together; it is unreliable while the machine is busy\n")
-    for backend in found["backends"]:
+    for backend in results["backends"]:
         if not backend["present"]:
             console.print(f"absent   {backend['name']}: {backend['absence']}")
         if backend["install"]:
             console.print(f"install  {backend['name']}: {backend['install']}")
-    for device in found["devices"]:
+    for device in results["devices"]:
         console.print(f"auto     {device['device']}: {device['auto']['backend']}, {device['auto']['reason']}")
-    for backend in found["backends"]:
+    for backend in results["backends"]:
         for check in backend["checks"]:
             if check["problem"]:
                 console.print(f"wrong    {backend['name']} on {check['device']}: {check['problem']}")
 
 
-def _table(backends: list[dict[str, Any]]) -> Any:
+def _build_table(backends: list[dict[str, Any]]) -> Any:
     """Return a table with a row for every backend and device."""
     from rich import box
     from rich.table import Table
 
     from medvid_scan import doctor
 
-    limits = {str(dtype).removeprefix("torch."): limit for dtype, limit in doctor.LIMITS.items()}
+    limits = {str(dtype).removeprefix("torch."): limit for dtype, limit in doctor.ERROR_LIMITS.items()}
     table = Table(box=box.SIMPLE)
     for column in ("backend", "device", "result"):
         table.add_column(column, no_wrap=True)
@@ -155,14 +155,14 @@ def _table(backends: list[dict[str, Any]]) -> Any:
         if not backend["present"]:
             table.add_row(backend["name"], "", "absent")
         for check in backend["checks"]:
-            errors = [_number(check["errors"].get(dtype)) for dtype in limits]
+            errors = [_format_error(check["errors"].get(dtype)) for dtype in limits]
             speed = check["speed_relative_to_torch"]
             result = "agrees" if check["ok"] else "WRONG"
             table.add_row(backend["name"], check["device"], result, *errors, "" if speed is None else f"{speed:.2g} ×")
     return table
 
 
-def _number(error: dict[str, Any] | None) -> str:
+def _format_error(error: dict[str, Any] | None) -> str:
     if error is None:
         return ""
     return "not finite" if error["worst"] is None else f"{error['worst']:.1e}"

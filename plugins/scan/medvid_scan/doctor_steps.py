@@ -1,4 +1,4 @@
-"""One training step of a model of medvid, with random weights, on clips of its phantom."""
+"""Benchmark one training step of a model, with random weights, on clips of its phantom (synthetic data set)."""
 
 import functools
 import math
@@ -17,79 +17,88 @@ from medvid.training.optimizer import build_optimizer, freeze
 from medvid_core import Batch, Loss
 from medvid_core.data.batches import collate, to_device
 from medvid_core.plugins import registry
-from medvid_scan.timing import Row, median_ms, out_of_memory, peak_mib, reset_peak
+from medvid_scan.timing import BenchmarkRow, get_peak_mib, is_out_of_memory, measure_median_ms, reset_peak
 
-LIMITS = {"float32": 1e-2, "bfloat16": 1e-1}
+ERROR_LIMITS = {"float32": 1e-2, "bfloat16": 1e-1}
 """Largest allowed distance of the outputs from the CPU's. On recent GPUs, convolutions in float32 round to TF32."""
 
-PATIENTS = 8
-"""Size of the phantom: a batch is enough."""
+NUM_PATIENTS = 8
+"""The size of the phantom; it needs to fill only one batch."""
 
 
-def step_rows(model: str, preset: str, device: str, dtype: str) -> list[Row]:
-    """Measure network, loss, backward pass and optimiser at the recipe's batch size, or the largest half that fits."""
-    composed = compose(registry(), model, None, [f"preset={preset}"])
-    config = composed.config
-    few = [f"dataset.{key}={PATIENTS}" for key in ("cases", "patients") if hasattr(config.dataset.config, key)]
-    planned = (
-        max(1, int(config.train.batch_size) // config.train.accumulate) if config.train.batch_size != "auto" else 1
-    )
+def benchmark_training_step(model: str, preset: str, device: str, dtype: str) -> list[BenchmarkRow]:
+    """Time forward pass, loss, backward pass and optimiser. The recipe's batch size is halved until it fits."""
+    composition = compose(registry(), model, None, [f"preset={preset}"])
+    config = composition.config
+    size_overrides = [
+        f"dataset.{key}={NUM_PATIENTS}" for key in ("cases", "patients") if hasattr(config.dataset.config, key)
+    ]
+    planned_batch_size = 1
+    if config.train.batch_size != "auto":
+        planned_batch_size = max(1, int(config.train.batch_size) // config.train.accumulate)
     with tempfile.TemporaryDirectory() as cache:
-        data = clips(model=model, settings=[f"preset={preset}", as_word("cache", cache), *few], augment=False)
-        samples = [data[index % len(data)] for index in range(planned)]
+        data = clips(
+            model=model, settings=[f"preset={preset}", as_word("cache", cache), *size_overrides], augment=False
+        )
+        samples = [data[index % len(data)] for index in range(planned_batch_size)]
     torch.manual_seed(0)
     network = data.create_model()
-    freeze(network, composed.model, config.train.trainable)
+    freeze(network, composition.model, config.train.trainable)
     loss = create_loss(config.loss.name, data.outputs, **config.loss.settings)
 
     choose_backends(network, torch.device("cpu"))
-    wanted = _predicted(network, collate(samples[:1]), "cpu", "float32")
+    expected = _predict_flat(network, collate(samples[:1]), "cpu", "float32")
     scan = choose_backends(network.to(device), torch.device(device), "bf16" if dtype == "bfloat16" else "no")
-    row = Row(subject=model, dtype=dtype, backend=scan["backend"] if scan else "")
+    row = BenchmarkRow(subject=model, dtype=dtype, backend=scan["backend"] if scan else "")
     if (device, dtype) != ("cpu", "float32"):
-        found = _predicted(network, to_device(collate(samples[:1]), torch.device(device)), device, dtype)
-        row = row.judged(float((found - wanted).norm() / wanted.norm().clamp(min=1e-30)), LIMITS[dtype])
+        actual = _predict_flat(network, to_device(collate(samples[:1]), torch.device(device)), device, dtype)
+        row = row.with_error(float((actual - expected).norm() / expected.norm().clamp(min=1e-30)), ERROR_LIMITS[dtype])
 
-    size = planned
+    batch_size = planned_batch_size
     while True:
         try:
-            batch = to_device(collate(samples[:size]), torch.device(device))
+            batch = to_device(collate(samples[:batch_size]), torch.device(device))
             optimizer = build_optimizer(config.optimizer, network)
-            step = functools.partial(_step, network.train(), loss, optimizer, batch, device, dtype)
+            step = functools.partial(_train_step, network.train(), loss, optimizer, batch, device, dtype)
             reset_peak(device)
-            ms = median_ms(step, device)
-            peak, finite = peak_mib(device) or measure_process_peak_mib(), math.isfinite(step())
+            ms = measure_median_ms(step, device)
+            peak = get_peak_mib(device) or measure_process_peak_mib()
+            is_finite = math.isfinite(step())
             break
         except Exception as error:
-            if size == 1 or not out_of_memory(error):
+            if batch_size == 1 or not is_out_of_memory(error):
                 raise
-        size //= 2
+        batch_size //= 2
         network.zero_grad()
-    notes = [row.note, "" if finite else "WRONG: the loss is not finite"]
-    notes += [f"a batch of {planned} does not fit"] if size < planned else []
+    notes = [row.note, "" if is_finite else "WRONG: the loss is not finite"]
+    if batch_size < planned_batch_size:
+        notes.append(f"a batch of {planned_batch_size} does not fit")
     clip = data.info.trained_clip
-    shape = f"{size} x {clip.frames} x {clip.size[0]} x {clip.size[1]}"
+    shape = f"{batch_size} x {clip.frames} x {clip.size[0]} x {clip.size[1]}"
     note = "; ".join(filter(None, notes))
-    return [replace(row, size=shape, ms=ms, peak_mib=peak, note=note, failed=row.failed or not finite)]
+    return [replace(row, size=shape, ms=ms, peak_mib=peak, note=note, failed=row.failed or not is_finite)]
 
 
-def _outputs(network: nn.Module, batch: Batch, device: str, dtype: str) -> dict[str, Tensor]:
+def _run_network(network: nn.Module, batch: Batch, device: str, dtype: str) -> dict[str, Tensor]:
     with torch.autocast(torch.device(device).type, torch.bfloat16, enabled=dtype == "bfloat16"):
         return {name: x.float() if x.is_floating_point() else x for name, x in network(batch).items()}
 
 
-def _predicted(network: nn.Module, batch: Batch, device: str, dtype: str) -> Tensor:
+def _predict_flat(network: nn.Module, batch: Batch, device: str, dtype: str) -> Tensor:
     """Return all outputs in evaluation mode, as one vector on the CPU."""
     with torch.no_grad():
-        return torch.cat([x.float().flatten() for x in _outputs(network.eval(), batch, device, dtype).values()]).cpu()
+        return torch.cat(
+            [x.float().flatten() for x in _run_network(network.eval(), batch, device, dtype).values()]
+        ).cpu()
 
 
-def _step(
+def _train_step(
     network: nn.Module, loss: Loss, optimizer: torch.optim.Optimizer, batch: Batch, device: str, dtype: str
 ) -> Tensor:
-    """Train on a batch, and return the loss without waiting for it."""
-    sums, counts = loss(_outputs(network, batch, device, dtype), batch), loss.counts(batch)
-    total = torch.stack([part / counts[name].clamp(min=1) for name, part in sums.items()]).sum()
+    """Train on a batch, and return the loss without synchronising the device."""
+    sums = loss(_run_network(network, batch, device, dtype), batch)
+    counts = loss.counts(batch)
+    total = torch.stack([term / counts[name].clamp(min=1) for name, term in sums.items()]).sum()
     total.backward()  # type: ignore[no-untyped-call]
     optimizer.step()
     optimizer.zero_grad()

@@ -1,4 +1,4 @@
-"""Errors of a requested scan."""
+"""The exception of this package."""
 
 
 class ScanError(ValueError):

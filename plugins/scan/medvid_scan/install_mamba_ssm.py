@@ -1,6 +1,6 @@
 """``python -m medvid_scan.install_mamba_ssm`` compiles mamba-ssm for the installed PyTorch, and installs it.
 
-pip alone cannot: mamba-ssm asks the compilers for C++17, and PyTorch's headers need C++20 from version 2.14 on.
+pip alone fails: mamba-ssm compiles as C++17, and PyTorch's headers need C++20 from version 2.14 on.
 """
 
 import importlib.util
@@ -16,20 +16,20 @@ VERSION = "2.3.2.post1"
 
 
 def patch_setup(text: str) -> str:
-    """Make mamba-ssm's ``setup.py`` compile as C++20, and for the cards of ``TORCH_CUDA_ARCH_LIST`` if that is set."""
-    if os.environ.get("TORCH_CUDA_ARCH_LIST"):  # PyTorch ignores it while setup.py names architectures of its own
+    """Make mamba-ssm's ``setup.py`` compile as C++20, and for the GPUs of ``TORCH_CUDA_ARCH_LIST`` if that is set."""
+    if os.environ.get("TORCH_CUDA_ARCH_LIST"):  # PyTorch ignores it as long as setup.py lists architectures
         text = re.sub(r'cc_flag\.append\("(-gencode|arch=.*)"\)', "pass", text)
     return text.replace("-std=c++17", "-std=c++20")
 
 
-def run_module(*words: str) -> None:
+def run_module(*arguments: str) -> None:
     """Run a module with this Python, and stop if it fails."""
     variables = {
         "MAMBA_FORCE_BUILD": "TRUE",  # it would first look for a wheel on GitHub, and fail without internet
         "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),  # to find ninja
     }
-    if subprocess.call([sys.executable, "-m", *words], env=os.environ | variables):
-        sys.exit(f"mamba-ssm is not installed: {words[0]} failed, and its message is above.")
+    if subprocess.call([sys.executable, "-m", *arguments], env=os.environ | variables):
+        sys.exit(f"mamba-ssm is not installed: {arguments[0]} failed, and its message is above.")
 
 
 def main() -> None:

@@ -1,4 +1,8 @@
-"""Mamba mixers over token sequences, under the parameter names of mamba-ssm (and, for three orders, of Vivim)."""
+"""Mamba mixers over token sequences, with the parameter names of mamba-ssm (and, for three scan orders, of Vivim).
+
+Shapes use the letters of the Mamba paper: batch B, length L, and state size N. C is d_model, E the expanded width
+d_inner, W the width of the convolution, and K the number of branches, one for each scan order.
+"""
 
 import functools
 import math
@@ -12,18 +16,18 @@ from torch import Tensor, nn
 from medvid_scan.backends import BACKENDS, Choice, choose_backend, is_fusing_enabled, kernels_compiled
 from medvid_scan.conv import grouped_causal_conv
 from medvid_scan.errors import ScanError
-from medvid_scan.mixer_op import MAX_RANK, MAX_STATES, mix
+from medvid_scan.mixer_op import MAX_RANK, MAX_STATES, run_fused_mixer
 from medvid_scan.orders import Order
 from medvid_scan.scan import grouped_scan
 from medvid_scan.scan_op import scan_flops
 
 
 class MixerState(NamedTuple):
-    """The memory a causal mixer keeps of past tokens; its size does not depend on their number.
+    """The recurrent state of a causal mixer in streaming inference; its size does not grow with the sequence.
 
     Attributes:
         recent: the last inputs of the convolution [B,E,W-1].
-        hidden: the state of the scan [B,E,N].
+        hidden: the SSM state [B,E,N].
     """
 
     recent: Tensor
@@ -33,9 +37,9 @@ class MixerState(NamedTuple):
 class ScanMixer(nn.Module):
     """Common base of the mixers: [B,L,C] -> [B,L,C].
 
-    in_proj gives x and a gate z; u = silu(causal conv of x); x_proj(u) splits into the low-rank step size, B and C;
-    the scan's output, gated by silu(z), goes through out_proj. A = -exp(A_log). Each order in which the tokens are
-    visited has its own convolution, projections and scan.
+    in_proj gives x and a gate z; u = silu(causal conv of x); x_proj(u) splits into the low-rank step size delta and
+    the input-dependent B and C; the scan's output, gated by silu(z), goes through out_proj. A = -exp(A_log). Each scan
+    order is a branch, with a separate convolution, projections and selective scan.
 
     Attributes:
         branches: suffixes of the parameters that each scan order owns (``conv1d``, ``x_proj``, ``dt_proj``, ``A_log``,
@@ -67,7 +71,7 @@ class ScanMixer(nn.Module):
         self.out_proj = nn.Linear(self.d_inner, d_model, bias=False)
 
     def place(self, device: torch.device, dtype: torch.dtype, trained: bool = False) -> tuple[str, str, bool]:
-        """Return the scan's backend on a device, why it was chosen, and whether that is routine.
+        """Choose the scan backend for a device. Return its name, the reason, and whether the choice is routine.
 
         Args:
             device: where the mixer will run.
@@ -83,9 +87,10 @@ class ScanMixer(nn.Module):
         except ScanError:
             if not trained or self.scan_backend not in BACKENDS:
                 raise
-            usual = choose_backend("auto", device, dtype)
-            reason = f"{usual.reason}; trained with {self.scan_backend}, which cannot be used here"
-            choice, self.scan_backend = Choice(usual.name, reason), "auto"
+            fallback = choose_backend("auto", device, dtype)
+            reason = f"{fallback.reason}; trained with {self.scan_backend}, which cannot be used here"
+            choice = Choice(fallback.name, reason)
+            self.scan_backend = "auto"
         if choice.name == "cpu" and not kernels_compiled():
             return choice.name, f"{choice.reason}; first its kernels are compiled, and kept: up to half a minute", False
         return choice.name, choice.reason, choice.is_routine
@@ -102,33 +107,35 @@ class ScanMixer(nn.Module):
         return scan_flops((elements,), self.d_state)
 
     def _add_branch(self, suffix: str) -> None:
-        inner, low = self.d_inner, self.dt_rank
-        # convolution and projections hold parameters; `_scan` applies those of all branches in one go
-        self.add_module(f"conv1d{suffix}", nn.Conv1d(inner, inner, self.d_conv, groups=inner, padding=self.d_conv - 1))
-        self.add_module(f"x_proj{suffix}", nn.Linear(inner, low + 2 * self.d_state, bias=False))
-        dt_proj = nn.Linear(low, inner)
+        d_inner = self.d_inner
+        # These modules only hold parameters: `_convolve` and `_scan` apply those of all branches at once.
+        conv = nn.Conv1d(d_inner, d_inner, self.d_conv, groups=d_inner, padding=self.d_conv - 1)
+        self.add_module(f"conv1d{suffix}", conv)
+        self.add_module(f"x_proj{suffix}", nn.Linear(d_inner, self.dt_rank + 2 * self.d_state, bias=False))
+        dt_proj = nn.Linear(self.dt_rank, d_inner)
         _init_step_size(dt_proj)
-        _undecayed(dt_proj.bias)
+        _exempt_from_weight_decay(dt_proj.bias)
         self.add_module(f"dt_proj{suffix}", dt_proj)
-        A_log = torch.arange(1, self.d_state + 1, dtype=torch.float32).log().repeat(inner, 1)
-        self.register_parameter(f"A{suffix}_log", _undecayed(nn.Parameter(A_log)))
-        self.register_parameter(f"D{suffix}", _undecayed(nn.Parameter(torch.ones(inner))))
+        A_log = torch.arange(1, self.d_state + 1, dtype=torch.float32).log().repeat(d_inner, 1)  # S4D-Real
+        self.register_parameter(f"A{suffix}_log", _exempt_from_weight_decay(nn.Parameter(A_log)))
+        self.register_parameter(f"D{suffix}", _exempt_from_weight_decay(nn.Parameter(torch.ones(d_inner))))
 
-    def _stacked(self, template: str) -> Tensor:
-        """One parameter of every branch, [K, ...]; ``{}`` in the name stands for the suffix."""
+    def _stack_parameter(self, template: str) -> Tensor:
+        """Stack one parameter of every branch, [K, ...]; ``{}`` in the name is replaced by the branch's suffix."""
         paths = (template.format(suffix).split(".") for suffix in self.branches)
         return torch.stack([cast(Tensor, functools.reduce(getattr, path, self)) for path in paths])
 
     def _convolve(self, x: Tensor, order: Tensor | None = None) -> Tensor:
         """x [B,E,L] -> u [B,K,E,L], for each branch along its order."""
-        weight, bias = self._stacked("conv1d{}.weight").squeeze(2), self._stacked("conv1d{}.bias")
+        weight = self._stack_parameter("conv1d{}.weight").squeeze(2)
+        bias = self._stack_parameter("conv1d{}.bias")
         return grouped_causal_conv(x, weight, bias, order, self.scan_backend)
 
     def _scan(
         self,
         u: Tensor,
         order: Tensor | None = None,
-        real: Tensor | None = None,
+        valid_mask: Tensor | None = None,
         gate: Tensor | None = None,
         hidden: Tensor | None = None,
     ) -> tuple[Tensor, Tensor]:
@@ -137,59 +144,62 @@ class ScanMixer(nn.Module):
         Args:
             u: [B,K,E,L], in memory [K,B,L,E], because all matrix products here take tokens with contiguous features.
             order: int32 [K,L].
-            real: bool [B,L]; False for padding, which leaves the states as they are.
+            valid_mask: bool [B,L]; False for padding, which leaves the states as they are.
             gate: [B,K,E,L].
             hidden: initial state [B,K,E,N].
 
         Returns:
             [B,K,E,L] and the last state [B,K,E,N].
         """
-        batch, count, inner, length = u.shape
+        batch, num_branches, d_inner, length = u.shape
         tokens = u.permute(1, 0, 3, 2).flatten(1, 2)  # [K,B*L,E]
-        projected = tokens @ self._stacked("x_proj{}.weight").transpose(1, 2)
-        low, B, C = torch.split(projected, [self.dt_rank, self.d_state, self.d_state], dim=2)
-        delta = (low @ self._stacked("dt_proj{}.weight").transpose(1, 2)).view(count, batch, length, inner)
-        if real is not None:
-            delta = delta.masked_fill(~real[None, ..., None], -math.inf)  # softplus makes it 0
+        projected = tokens @ self._stack_parameter("x_proj{}.weight").transpose(1, 2)
+        dt_low_rank, B, C = torch.split(projected, [self.dt_rank, self.d_state, self.d_state], dim=2)
+        delta = (dt_low_rank @ self._stack_parameter("dt_proj{}.weight").transpose(1, 2)).view(
+            num_branches, batch, length, d_inner
+        )
+        if valid_mask is not None:
+            delta = delta.masked_fill(~valid_mask[None, ..., None], -math.inf)  # softplus makes it 0
         B, C = (torch.unflatten(x, 1, (batch, length)).permute(1, 0, 3, 2) for x in (B, C))
-        continued = hidden is not None and self.scan_backend == "mamba_ssm"  # see `MambaMixer.place`
+        needs_torch_backend = hidden is not None and self.scan_backend == "mamba_ssm"  # see `MambaMixer.place`
         return grouped_scan(
             u,
             delta.permute(1, 0, 3, 2),
-            -torch.exp(_exact(self._stacked("A{}_log"))),
+            -torch.exp(_promote_to_float32(self._stack_parameter("A{}_log"))),
             B,
             C,
-            D=self._stacked("D{}"),
+            D=self._stack_parameter("D{}"),
             z=gate,
-            delta_bias=self._stacked("dt_proj{}.bias"),
+            delta_bias=self._stack_parameter("dt_proj{}.bias"),
             delta_softplus=True,
             initial_state=hidden,
             order=order,
-            backend="torch" if continued else self.scan_backend,
+            backend="torch" if needs_torch_backend else self.scan_backend,
         )
 
     def _list_positions(self, x: Tensor, chunks: int) -> Tensor:
         """The positions of x [B,E,L] as each branch visits them, int32 [K,L]."""
         return torch.stack([order.list_positions(x.shape[2], chunks, x.device) for order in self.orders])
 
-    def _mix(self, tokens: Tensor, chunks: int = 1, real: Tensor | None = None) -> Tensor:
+    def _mix(self, tokens: Tensor, chunks: int = 1, valid_mask: Tensor | None = None) -> Tensor:
         """Tokens [B,L,C] -> [B,L,C], by the mean of the branches' scans. Arguments as in `mixer_op.mix`."""
         xz = self.in_proj(tokens)
         if self._is_fused(xz):
-            gated, _ = mix(xz, self._list_branch_parameters(), self.orders, chunks, real)
+            gated, _ = run_fused_mixer(xz, self._list_branch_parameters(), self.orders, chunks, valid_mask)
             return cast(Tensor, self.out_proj(gated))
-        x, z = _split(xz, real)
+        x, z = _split_input_and_gate(xz, valid_mask)
         if self.orders == (Order.FORWARD,):
-            y, _ = self._scan(self._convolve(x), real=real, gate=z[:, None])
+            y, _ = self._scan(self._convolve(x), valid_mask=valid_mask, gate=z[:, None])
             return cast(Tensor, self.out_proj(y[:, 0].transpose(1, 2)))
         order = self._list_positions(x, chunks)
-        y, _ = self._scan(self._convolve(x, order), order, real)
-        # taken apart as they lie in memory, so that their gradients are joined with contiguous features too
+        y, _ = self._scan(self._convolve(x, order), order, valid_mask)
+        # Unbind in memory order, so that the stacked gradients have contiguous features too.
         first, *others = y.permute(1, 0, 3, 2).unbind()
-        return cast(Tensor, self.out_proj(sum(others, first) / len(self.branches) * F.silu(z.transpose(1, 2))))
+        mean = sum(others, first) / len(self.branches)
+        return cast(Tensor, self.out_proj(mean * F.silu(z.transpose(1, 2))))
 
     def _is_fused(self, xz: Tensor) -> bool:
-        """Whether `mix` takes over. Exports, ``torch.func`` and subclasses of tensors need the separate operators."""
+        """Whether `run_fused_mixer` is used. Exports, ``torch.func`` and tensor subclasses need separate operators."""
         if not is_fusing_enabled() or torch.compiler.is_exporting():
             return False
         if choose_backend(self.scan_backend, xz.device, xz.dtype).name != "triton":
@@ -222,14 +232,14 @@ class MambaMixer(ScanMixer):
 
     def initial_state(self, batch: int) -> MixerState:
         """The state from which a stream of `batch` sequences starts."""
-        like = self.in_proj.weight
+        weight = self.in_proj.weight
         return MixerState(
-            like.new_zeros(batch, self.d_inner, self.d_conv - 1),
-            _exact(like).new_zeros(batch, self.d_inner, self.d_state),
+            weight.new_zeros(batch, self.d_inner, self.d_conv - 1),
+            _promote_to_float32(weight).new_zeros(batch, self.d_inner, self.d_state),
         )
 
     def step(self, tokens: Tensor, state: MixerState) -> tuple[Tensor, MixerState]:
-        """Continue a stream by one or more tokens; piece by piece this equals `forward` of the whole sequence.
+        """Continue a stream by one or more tokens. Chunk by chunk, this equals `forward` of the whole sequence.
 
         Args:
             tokens: [B,L,C].
@@ -241,17 +251,17 @@ class MambaMixer(ScanMixer):
         Raises:
             ValueError: the state belongs to another mixer or batch.
         """
-        for name, got, wanted in zip(state._fields, state, self.initial_state(tokens.shape[0]), strict=True):
-            if got.shape != wanted.shape:
-                raise ValueError(f"state.{name} must have shape {tuple(wanted.shape)}; got {tuple(got.shape)}.")
+        for name, actual, expected in zip(state._fields, state, self.initial_state(tokens.shape[0]), strict=True):
+            if actual.shape != expected.shape:
+                raise ValueError(f"state.{name} must have shape {tuple(expected.shape)}; got {tuple(actual.shape)}.")
         xz = self.in_proj(tokens)
         if self._is_fused(xz):
             context = F.pad(state.recent.to(xz.dtype).mT, (0, self.d_inner))
             xz = torch.cat([context, xz], dim=1)
-            gated, hidden = mix(xz, self._list_branch_parameters(), self.orders, hidden=state.hidden)
+            gated, hidden = run_fused_mixer(xz, self._list_branch_parameters(), self.orders, hidden=state.hidden)
             recent = xz[:, tokens.shape[1] :, : self.d_inner].mT
             return cast(Tensor, self.out_proj(gated[:, self.d_conv - 1 :])), MixerState(recent, hidden)
-        x, z = _split(xz)
+        x, z = _split_input_and_gate(xz)
         x = torch.cat([state.recent.to(x.dtype), x], dim=2)
         u = self._convolve(x)[..., self.d_conv - 1 :]
         y, hidden = self._scan(u, gate=z[:, None], hidden=state.hidden[:, None])
@@ -271,14 +281,14 @@ class BidirectionalMixer(ScanMixer):
 
     def forward(self, tokens: Tensor, real: Tensor | None = None) -> Tensor:
         """Tokens [B,L,C] -> [B,L,C], meaningless where padded; `real` [B,L] (bool) is False for padding."""
-        return self._mix(tokens, real=real)
+        return self._mix(tokens, valid_mask=real)
 
 
 def spatio_temporal_orders(length: int, chunks: int, device: torch.device | str = "cpu") -> Tensor:
     """The three orders of Vivim's scans over `length` tokens in (t, row, column) order, column fastest: int32 [3,L].
 
-    In the given order; reversed; and cut into `chunks` equal pieces that are interleaved: with one piece per frame, the
-    scan follows one pixel through time, then the next pixel.
+    They are forward; reversed; and interleaved from `chunks` equal chunks. With one chunk per frame, the third scan
+    follows one pixel through time, then the next pixel.
     """
     return torch.stack([order.list_positions(length, chunks, device) for order in SpatioTemporalMixer.orders])
 
@@ -293,7 +303,7 @@ class SpatioTemporalMixer(ScanMixer):
     Args:
         frames: fixed number of chunks of the third order; None follows the clip. The original always uses 5, which
             equals the clip length only for clips of 5.
-        scans: those of ``forward``, ``backward`` and ``spatial`` that are made. The others have no parameters.
+        scans: which of ``forward``, ``backward`` and ``spatial`` are used. The others get no parameters.
     """
 
     branches: tuple[str, ...] = ("", "_b", "_s")
@@ -313,9 +323,9 @@ class SpatioTemporalMixer(ScanMixer):
     ) -> None:
         if not scans or set(scans) - set(self.SCANS):
             raise ScanError(f"scans={list(scans)} must name at least one of {', '.join(self.SCANS)}, and no other.")
-        chosen = [index for index, name in enumerate(self.SCANS) if name in scans]
-        self.branches = tuple(self.branches[index] for index in chosen)
-        self.orders = tuple(self.orders[index] for index in chosen)
+        indices = [index for index, name in enumerate(self.SCANS) if name in scans]
+        self.branches = tuple(self.branches[index] for index in indices)
+        self.orders = tuple(self.orders[index] for index in indices)
         super().__init__(d_model, d_state, d_conv, expand, dt_rank, scan_backend)
         self.frames = frames
 
@@ -336,28 +346,28 @@ class SpatioTemporalMixer(ScanMixer):
         return self._mix(tokens, chunks)
 
 
-def _split(xz: Tensor, real: Tensor | None = None) -> tuple[Tensor, Tensor]:
+def _split_input_and_gate(xz: Tensor, valid_mask: Tensor | None = None) -> tuple[Tensor, Tensor]:
     """in_proj's output [B,L,2E] -> x [B,E,L], zero where padded, and the gate z [B,E,L]."""
     x, z = (half.transpose(1, 2) for half in xz.chunk(2, dim=2))
-    return (x if real is None else x.masked_fill(~real[:, None], 0)), z
+    return (x if valid_mask is None else x.masked_fill(~valid_mask[:, None], 0)), z
 
 
-def _exact(x: Tensor) -> Tensor:
+def _promote_to_float32(x: Tensor) -> Tensor:
     """The tensor, in float32 at least."""
     return x.to(torch.promote_types(x.dtype, torch.float32))
 
 
-def _undecayed(parameter: nn.Parameter) -> nn.Parameter:
-    """Exempt a parameter from ``optimizer.decay=weights``, whatever its shape; the mark is mamba-ssm's."""
+def _exempt_from_weight_decay(parameter: nn.Parameter) -> nn.Parameter:
+    """Exempt a parameter from ``optimizer.decay=weights``, whatever its shape, by mamba-ssm's marker attribute."""
     parameter._no_weight_decay = True  # type: ignore[attr-defined]
     return parameter
 
 
-def _init_step_size(dt_proj: nn.Linear, shortest: float = 1e-3, longest: float = 0.1, floor: float = 1e-4) -> None:
-    """Mamba's own initialisation: step sizes softplus(bias) spread log-uniformly over [shortest, longest]."""
+def _init_step_size(dt_proj: nn.Linear, dt_min: float = 1e-3, dt_max: float = 0.1, dt_init_floor: float = 1e-4) -> None:
+    """Initialise dt_proj as Mamba does: the step sizes softplus(bias) are log-uniform in [dt_min, dt_max]."""
     bound = dt_proj.in_features**-0.5
     nn.init.uniform_(dt_proj.weight, -bound, bound)
-    spread = torch.rand(dt_proj.out_features) * math.log(longest / shortest) + math.log(shortest)
-    step = spread.exp().clamp(min=floor)
+    log_dt = torch.rand(dt_proj.out_features) * math.log(dt_max / dt_min) + math.log(dt_min)
+    dt = log_dt.exp().clamp(min=dt_init_floor)
     with torch.no_grad():
-        dt_proj.bias.copy_(step + torch.log(-torch.expm1(-step)))  # inverse of softplus
+        dt_proj.bias.copy_(dt + torch.log(-torch.expm1(-dt)))  # inverse of softplus

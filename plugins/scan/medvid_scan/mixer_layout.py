@@ -3,18 +3,18 @@
 from typing import NamedTuple
 
 
-class Layout(NamedTuple):
-    """What the kernels must know besides the shape of their input.
+class MixerLayout(NamedTuple):
+    """The sizes and scan orders that the fused kernels need, besides the shape of their input.
 
     Attributes:
         branches: the number of scan orders K.
-        rank: of the step sizes, R.
-        states: N.
-        width: of the convolutions, W.
-        reversed_bits: bit k says whether branch k has `Order.REVERSED`.
+        rank: the rank R of the projection to the step size delta (dt_rank).
+        states: the SSM state size N (d_state).
+        width: the width W of the convolutions (d_conv).
+        reversed_bits: bit k is set if branch k has `Order.REVERSED`.
         interleaved_bits: the same for `Order.INTERLEAVED`.
         chunks: the number of chunks of an interleaved order.
-        context: the number of leading tokens that are only convolved.
+        context: the number of leading tokens that are only convolved, when a stream is continued.
     """
 
     branches: int

@@ -8,7 +8,8 @@ branch's visiting order. `gate_outputs` brings the results back to the order of 
 The backward pass retraces this in four kernels. There are no atomics, so results are bit-identical from run to run.
 
 The parameters of all branches are passed as one vector, see `locate_parameters`, and so are their gradients. A
-*position* is the index of a token, and a *time* is the step at which a branch visits it.
+*position* is the index of a token, and a *time* is the step at which a branch visits it. In the kernels, `real` is the
+mask of tokens that are not padding, `low` the low-rank input of dt_proj, and `dt` the step size delta after softplus.
 """
 
 from typing import Any, NamedTuple
@@ -19,14 +20,14 @@ from torch import Tensor
 from torch._utils import _flatten_dense_tensors
 
 from medvid_scan import recurrence_triton as recurrence
-from medvid_scan.mixer_layout import Layout
+from medvid_scan.mixer_layout import MixerLayout
 from medvid_scan.recurrence_triton import (
     BLOCK,
     Sequences,
-    add_channels,
     jit,
     jit_with,
     launch,
+    pad_last_axis,
     sigmoid,
     silu_slope,
     softplus,
@@ -37,12 +38,21 @@ PRECISION = tl.constexpr("ieee" if torch.version.hip else "tf32x3")
 PROGRAMS = 500
 """Programs of `backpropagate_projections` that keep a large GPU busy. Each leaves a gradient of all parameters."""
 
-_ANY_VALUE = ["branches", "batch", "length", "rank", "states", "reversed_bits", "interleaved_bits", "chunks"]
+_UNSPECIALISED_ARGUMENTS = [
+    "branches",
+    "batch",
+    "length",
+    "rank",
+    "states",
+    "reversed_bits",
+    "interleaved_bits",
+    "chunks",
+]
 """Arguments whose values must not make Triton compile a kernel again."""
 
 
 class Sizes(NamedTuple):
-    """The last arguments of the kernels. Most are described in `Layout`."""
+    """The last arguments of the kernels. Most are described in `MixerLayout`."""
 
     branches: int
     batch: int
@@ -58,7 +68,7 @@ class Sizes(NamedTuple):
 
 
 class Widths(NamedTuple):
-    """Sizes for which kernels are compiled: WIDTH, and the padded numbers of x_proj's outputs, RANK and WEIGHTS."""
+    """The constexprs of the kernels: WIDTH of the convolution, and x_proj's padded output sizes RANK and WEIGHTS."""
 
     convolution: int
     rank: int
@@ -66,7 +76,7 @@ class Widths(NamedTuple):
 
 
 class Tile(NamedTuple):
-    """The times and channels that a program holds at once, its warps, and the tiles that its loops have in flight."""
+    """A launch configuration: a program's tile of times (rows) and channels (columns), num_warps and num_stages."""
 
     rows: int
     columns: int
@@ -106,13 +116,13 @@ def describe_order(
     branch: tl.tensor, length: tl.tensor, reversed_bits: tl.tensor, interleaved_bits: tl.tensor, chunks: tl.tensor
 ) -> tl.tuple:
     """Whether a branch's order is reversed, the number of chunks that it interleaves, and their length."""
-    count = tl.where((interleaved_bits >> branch) & 1 != 0, chunks, 1)
-    return (reversed_bits >> branch) & 1 != 0, count, length // count
+    num_chunks = tl.where((interleaved_bits >> branch) & 1 != 0, chunks, 1)
+    return (reversed_bits >> branch) & 1 != 0, num_chunks, length // num_chunks
 
 
 @jit
 def transpose_index(index: tl.tensor, rows: tl.tensor, columns: tl.tensor) -> tl.tensor:
-    """Where an element of a matrix [rows, columns] lies in its transpose."""
+    """Map a flat index in a matrix [rows, columns] to the flat index in its transpose."""
     row = (index.to(tl.uint32) // columns.to(tl.uint32)).to(tl.int32)
     return (index - row * columns) * rows + row
 
@@ -217,10 +227,10 @@ def convolve(
     total = conv_filter[WIDTH]
     taps = ()
     for j in tl.static_range(WIDTH):
-        earlier = times - (WIDTH - 1 - j)
-        positions = to_positions(earlier, length, order)
-        exists = is_real(real, sample, positions, length, (earlier >= 0) & (times < length))
-        taps = taps + (load_tile(x, 2 * channels, positions, exists, columns, channels),)
+        tap_times = times - (WIDTH - 1 - j)
+        positions = to_positions(tap_times, length, order)
+        mask = is_real(real, sample, positions, length, (tap_times >= 0) & (times < length))
+        taps = taps + (load_tile(x, 2 * channels, positions, mask, columns, channels),)
         total += conv_filter[j] * taps[j].to(tl.float32)
     return tl.where((times < length)[:, None], total, 0.0), taps
 
@@ -234,7 +244,7 @@ def add_product(total: tl.tensor, left: tl.tensor, right: tl.tensor) -> tl.tenso
 # -- Forward ---------------------------------------------------------------------------------------------------------
 
 
-@jit_with(do_not_specialize=[*_ANY_VALUE, "context"])
+@jit_with(do_not_specialize=[*_UNSPECIALISED_ARGUMENTS, "context"])
 def prepare_sequences(
     xz: tl.tensor,
     real: tl.tensor,
@@ -271,8 +281,8 @@ def prepare_sequences(
     conv_weight, conv_bias, x_weight, dt_weight, dt_bias, A_log, skip = locate_parameters(
         parameters, branch, channels, rank, states, WIDTH
     )
-    ranks, weights = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
-    stored = times < padded_length
+    rank_index, bc_index = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
+    time_mask = times < padded_length
     u += sequence * padded_length * padded_channels
     dt += sequence * padded_length * padded_channels
 
@@ -283,35 +293,37 @@ def prepare_sequences(
         conv_filter = load_filter(conv_weight, conv_bias, columns, channels, WIDTH)
         convolved = convolve(xz, real, conv_filter, sample, times, columns, length, channels, order, WIDTH)[0]
         u_tile = (convolved * sigmoid(convolved)).to(u.dtype.element_ty)
-        store_tile(u, padded_channels, times, stored, columns, padded_channels, u_tile)
-        to_low = load_tile(x_weight, channels, ranks, ranks < rank, columns, channels)
-        to_BC = load_tile(x_weight, channels, rank + weights, weights < 2 * states, columns, channels)
-        low_tile = add_product(low_tile, u_tile, to_low.T)
-        BC_tile = add_product(BC_tile, u_tile, to_BC.T)
+        store_tile(u, padded_channels, times, time_mask, columns, padded_channels, u_tile)
+        x_weight_dt = load_tile(x_weight, channels, rank_index, rank_index < rank, columns, channels)
+        x_weight_BC = load_tile(x_weight, channels, rank + bc_index, bc_index < 2 * states, columns, channels)
+        low_tile = add_product(low_tile, u_tile, x_weight_dt.T)
+        BC_tile = add_product(BC_tile, u_tile, x_weight_BC.T)
     low_tile = low_tile.to(low.dtype.element_ty)
-    store_tile(low + sequence * padded_length * RANK, RANK, times, stored, ranks, RANK, low_tile)
+    store_tile(low + sequence * padded_length * RANK, RANK, times, time_mask, rank_index, RANK, low_tile)
     BC += sequence * 2 * states * padded_length
-    store_tile(BC, padded_length, weights, weights < 2 * states, times, padded_length, BC_tile.T)
+    store_tile(BC, padded_length, bc_index, bc_index < 2 * states, times, padded_length, BC_tile.T)
 
     advances = is_real(real, sample, to_positions(times, length, order), length, (times >= context) & (times < length))
     for start in tl.range(0, padded_channels, COLUMNS, num_stages=STAGES):
         columns = start + tl.arange(0, COLUMNS)
-        to_delta = load_tile(dt_weight, rank, columns, columns < channels, ranks, rank)
-        delta = add_product(tl.zeros([ROWS, COLUMNS], tl.float32), low_tile, to_delta.T)
-        steps = tl.where(advances[:, None], softplus(delta + load_row(dt_bias, 1, columns, channels)), 0.0)
-        store_tile(dt, padded_channels, times, stored, columns, padded_channels, steps)
+        dt_weight_tile = load_tile(dt_weight, rank, columns, columns < channels, rank_index, rank)
+        delta = add_product(tl.zeros([ROWS, COLUMNS], tl.float32), low_tile, dt_weight_tile.T)
+        dt_tile = tl.where(advances[:, None], softplus(delta + load_row(dt_bias, 1, columns, channels)), 0.0)
+        store_tile(dt, padded_channels, times, time_mask, columns, padded_channels, dt_tile)
 
-    # the programs of a branch share the work on A and D
+    # The programs of a branch divide the work on A and D among them.
     programs = batch * tl.cdiv(padded_length, ROWS)
     for start in range(tl.program_id(0) % programs * COLUMNS, padded_channels, programs * COLUMNS):
         columns = start + tl.arange(0, COLUMNS)
-        logarithms = load_tile(A_log, states, columns, columns < channels, weights, states).to(tl.float32)
-        rates = A + branch * states * padded_channels
-        store_tile(rates, padded_channels, weights, weights < states, columns, padded_channels, -tl.exp(logarithms).T)
+        logarithms = load_tile(A_log, states, columns, columns < channels, bc_index, states).to(tl.float32)
+        A_pointer = A + branch * states * padded_channels
+        store_tile(
+            A_pointer, padded_channels, bc_index, bc_index < states, columns, padded_channels, -tl.exp(logarithms).T
+        )
         tl.store(D + branch * padded_channels + columns[None, :], load_row(skip, 1, columns, channels))
 
 
-@jit_with(do_not_specialize=_ANY_VALUE)
+@jit_with(do_not_specialize=_UNSPECIALISED_ARGUMENTS)
 def gate_outputs(
     xz: tl.tensor,
     y: tl.tensor,
@@ -333,23 +345,23 @@ def gate_outputs(
 ) -> None:
     """Write the `mean` of the branches' outputs y, and its product with silu(z), both [B,L,E]."""
     sample, positions, columns = locate_tile(length, channels, ROWS, COLUMNS)
-    exists = positions < length
+    mask = positions < length
     rows = sample * length + positions
-    z = load_tile(xz + channels, 2 * channels, rows, exists, columns, channels).to(tl.float32)
+    z = load_tile(xz + channels, 2 * channels, rows, mask, columns, channels).to(tl.float32)
     total = tl.zeros([ROWS, COLUMNS], tl.float32)
     for branch in range(branches):
         times = to_times(positions, length, describe_order(branch, length, reversed_bits, interleaved_bits, chunks))
-        visits = (branch * batch + sample) * padded_length + times
-        total += load_tile(y, padded_channels, visits, exists, columns, channels).to(tl.float32)
+        scan_rows = (branch * batch + sample) * padded_length + times
+        total += load_tile(y, padded_channels, scan_rows, mask, columns, channels).to(tl.float32)
     total *= 1.0 / branches
-    store_tile(mean, channels, rows, exists, columns, channels, total)
-    store_tile(gated, channels, rows, exists, columns, channels, total * z * sigmoid(z))
+    store_tile(mean, channels, rows, mask, columns, channels, total)
+    store_tile(gated, channels, rows, mask, columns, channels, total * z * sigmoid(z))
 
 
 # -- Backward --------------------------------------------------------------------------------------------------------
 
 
-@jit_with(do_not_specialize=_ANY_VALUE)
+@jit_with(do_not_specialize=_UNSPECIALISED_ARGUMENTS)
 def backpropagate_gate(
     xz: tl.tensor,
     mean: tl.tensor,
@@ -372,20 +384,20 @@ def backpropagate_gate(
 ) -> None:
     """Write the gradient of z into dxz, and that of every branch's output into dy, with its padding."""
     sample, positions, columns = locate_tile(padded_length, padded_channels, ROWS, COLUMNS)
-    exists = positions < length
+    mask = positions < length
     rows = sample * length + positions
-    z = load_tile(xz + channels, 2 * channels, rows, exists, columns, channels).to(tl.float32)
-    grad = load_tile(dgated, channels, rows, exists, columns, channels).to(tl.float32)
-    output = load_tile(mean, channels, rows, exists, columns, channels).to(tl.float32)
-    store_tile(dxz + channels, 2 * channels, rows, exists, columns, channels, grad * output * silu_slope(z))
+    z = load_tile(xz + channels, 2 * channels, rows, mask, columns, channels).to(tl.float32)
+    grad = load_tile(dgated, channels, rows, mask, columns, channels).to(tl.float32)
+    output = load_tile(mean, channels, rows, mask, columns, channels).to(tl.float32)
+    store_tile(dxz + channels, 2 * channels, rows, mask, columns, channels, grad * output * silu_slope(z))
     grad *= z * sigmoid(z) * (1.0 / branches)
     for branch in range(branches):
         times = to_times(positions, length, describe_order(branch, length, reversed_bits, interleaved_bits, chunks))
-        visits = (branch * batch + sample) * padded_length + times
-        store_tile(dy, padded_channels, visits, positions < padded_length, columns, padded_channels, grad)
+        scan_rows = (branch * batch + sample) * padded_length + times
+        store_tile(dy, padded_channels, scan_rows, positions < padded_length, columns, padded_channels, grad)
 
 
-@jit_with(do_not_specialize=_ANY_VALUE)
+@jit_with(do_not_specialize=_UNSPECIALISED_ARGUMENTS)
 def sum_over_channels(
     parameters: tl.tensor,
     ddelta: tl.tensor,
@@ -413,24 +425,24 @@ def sum_over_channels(
     """Write the gradients of x_proj's outputs: dlow [S,L,RANK] and dBC [S,L,WEIGHTS]."""
     sequence, times, _ = locate_tile(padded_length, 1, ROWS, 1)
     dt_weight = locate_parameters(parameters, sequence // batch, channels, rank, states, WIDTH)[3]
-    ranks, weights = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
-    rows, stored = sequence * padded_length + times, times < padded_length
+    rank_index, bc_index = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
+    rows, time_mask = sequence * padded_length + times, times < padded_length
     dlow_tile = tl.zeros([ROWS, RANK], tl.float32)
     dBC_tile = tl.zeros([WEIGHTS, ROWS], tl.float32)
     blocks = padded_channels // BLOCK
     for block in tl.range(blocks, num_stages=STAGES):
         columns = block * BLOCK + tl.arange(0, BLOCK)
-        to_delta = load_tile(dt_weight, rank, columns, columns < channels, ranks, rank)
+        dt_weight_tile = load_tile(dt_weight, rank, columns, columns < channels, rank_index, rank)
         dlow_tile = add_product(
-            dlow_tile, load_tile(ddelta, padded_channels, rows, stored, columns, channels), to_delta
+            dlow_tile, load_tile(ddelta, padded_channels, rows, time_mask, columns, channels), dt_weight_tile
         )
         summand = dBC_by_block + (sequence * blocks + block) * 2 * states * padded_length
-        dBC_tile += load_tile(summand, padded_length, weights, weights < 2 * states, times, padded_length)
-    store_tile(dlow, RANK, rows, stored, ranks, RANK, dlow_tile)
-    store_tile(dBC, WEIGHTS, rows, stored, weights, WEIGHTS, dBC_tile.T)
+        dBC_tile += load_tile(summand, padded_length, bc_index, bc_index < 2 * states, times, padded_length)
+    store_tile(dlow, RANK, rows, time_mask, rank_index, RANK, dlow_tile)
+    store_tile(dBC, WEIGHTS, rows, time_mask, bc_index, WEIGHTS, dBC_tile.T)
 
 
-@jit_with(do_not_specialize=[*_ANY_VALUE, "segment_length", "span_segments"])
+@jit_with(do_not_specialize=[*_UNSPECIALISED_ARGUMENTS, "segment_length", "span_segments"])
 def backpropagate_projections(
     xz: tl.tensor,
     real: tl.tensor,
@@ -478,31 +490,31 @@ def backpropagate_projections(
     conv_weight, conv_bias, x_weight, _, _, A_log, _ = locate_parameters(
         parameters, branch, channels, rank, states, WIDTH
     )
-    ranks, weights = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
+    rank_index, bc_index = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
     conv_filter = load_filter(conv_weight, conv_bias, columns, channels, WIDTH)
     dtype = low.dtype.element_ty
-    to_low = load_tile(x_weight, channels, ranks, ranks < rank, columns, channels).to(dtype)
-    to_BC = load_tile(x_weight, channels, rank + weights, weights < 2 * states, columns, channels).to(dtype)
+    x_weight_dt = load_tile(x_weight, channels, rank_index, rank_index < rank, columns, channels).to(dtype)
+    x_weight_BC = load_tile(x_weight, channels, rank + bc_index, bc_index < 2 * states, columns, channels).to(dtype)
 
-    grad_to_low, grad_to_delta = tl.zeros([RANK, COLUMNS], tl.float32), tl.zeros([RANK, COLUMNS], tl.float32)
-    grad_to_BC = tl.zeros([WEIGHTS, COLUMNS], tl.float32)
+    grad_x_weight_dt, grad_dt_weight = tl.zeros([RANK, COLUMNS], tl.float32), tl.zeros([RANK, COLUMNS], tl.float32)
+    grad_x_weight_BC = tl.zeros([WEIGHTS, COLUMNS], tl.float32)
     zero = tl.zeros([ROWS, COLUMNS], tl.float32)
     grad_conv_bias, grad_conv_weight = zero, (zero,) * WIDTH
     stop = tl.minimum((first_segment + span_segments) * segment_length, length)
     for start in tl.range(first_segment * segment_length, stop, ROWS, num_stages=STAGES):
         times = start + tl.arange(0, ROWS)
-        rows, exists = sequence * padded_length + times, times < stop
-        dlow_tile = load_tile(dlow, RANK, rows, exists, ranks, RANK)
-        dBC_tile = load_tile(dBC, WEIGHTS, rows, exists, weights, WEIGHTS)
-        ddelta_tile = load_tile(ddelta, padded_channels, rows, exists, columns, channels)
-        grad = load_tile(du, padded_channels, rows, exists, columns, channels).to(tl.float32)
+        rows, mask = sequence * padded_length + times, times < stop
+        dlow_tile = load_tile(dlow, RANK, rows, mask, rank_index, RANK)
+        dBC_tile = load_tile(dBC, WEIGHTS, rows, mask, bc_index, WEIGHTS)
+        ddelta_tile = load_tile(ddelta, padded_channels, rows, mask, columns, channels)
+        grad = load_tile(du, padded_channels, rows, mask, columns, channels).to(tl.float32)
         convolved, taps = convolve(xz, real, conv_filter, sample, times, columns, length, channels, order, WIDTH)
-        u_tile = load_tile(u, padded_channels, rows, exists, columns, channels)
-        grad_to_low = add_product(grad_to_low, load_transposed(dlow, rows, exists, RANK), u_tile)
-        grad_to_BC = add_product(grad_to_BC, load_transposed(dBC, rows, exists, WEIGHTS), u_tile)
-        grad_to_delta = add_product(grad_to_delta, load_transposed(low, rows, exists, RANK), ddelta_tile)
-        grad = add_product(add_product(grad, dlow_tile, to_low), dBC_tile, to_BC) * silu_slope(convolved)
-        store_tile(du, padded_channels, rows, exists, columns, channels, grad)
+        u_tile = load_tile(u, padded_channels, rows, mask, columns, channels)
+        grad_x_weight_dt = add_product(grad_x_weight_dt, load_transposed(dlow, rows, mask, RANK), u_tile)
+        grad_x_weight_BC = add_product(grad_x_weight_BC, load_transposed(dBC, rows, mask, WEIGHTS), u_tile)
+        grad_dt_weight = add_product(grad_dt_weight, load_transposed(low, rows, mask, RANK), ddelta_tile)
+        grad = add_product(add_product(grad, dlow_tile, x_weight_dt), dBC_tile, x_weight_BC) * silu_slope(convolved)
+        store_tile(du, padded_channels, rows, mask, columns, channels, grad)
         grad_conv_bias += grad
         sums = ()
         for j in tl.static_range(WIDTH):
@@ -516,21 +528,21 @@ def backpropagate_projections(
     for j in tl.static_range(WIDTH):
         tl.store(dconv_weight + columns * WIDTH + j, tl.sum(grad_conv_weight[j], 0), mask=is_channel)
     tl.store(dconv_bias + columns, tl.sum(grad_conv_bias, 0), mask=is_channel)
-    store_tile(dx_weight, channels, ranks, ranks < rank, columns, channels, grad_to_low)
-    store_tile(dx_weight, channels, rank + weights, weights < 2 * states, columns, channels, grad_to_BC)
-    store_tile(ddt_weight, rank, columns, is_channel, ranks, rank, grad_to_delta.T)
+    store_tile(dx_weight, channels, rank_index, rank_index < rank, columns, channels, grad_x_weight_dt)
+    store_tile(dx_weight, channels, rank + bc_index, bc_index < 2 * states, columns, channels, grad_x_weight_BC)
+    store_tile(ddt_weight, rank, columns, is_channel, rank_index, rank, grad_dt_weight.T)
 
     total = tl.zeros([WEIGHTS, COLUMNS], tl.float32)
     for segment in range(first_segment, tl.minimum(first_segment + span_segments, segments)):
         summand = by_segment + (sequence * segments + segment) * (states + 2) * padded_channels
-        total += load_tile(summand, padded_channels, weights, weights < states + 2, columns, channels)
-    rates = -tl.exp(load_tile(A_log, states, columns, is_channel, weights, states).to(tl.float32))
-    store_tile(dA_log, states, columns, is_channel, weights, states, total.T * rates)
-    store_tile(dskip, 0, weights, weights == states, columns, channels, total)
-    store_tile(ddt_bias, 0, weights, weights == states + 1, columns, channels, total)
+        total += load_tile(summand, padded_channels, bc_index, bc_index < states + 2, columns, channels)
+    A_tile = -tl.exp(load_tile(A_log, states, columns, is_channel, bc_index, states).to(tl.float32))
+    store_tile(dA_log, states, columns, is_channel, bc_index, states, total.T * A_tile)
+    store_tile(dskip, 0, bc_index, bc_index == states, columns, channels, total)
+    store_tile(ddt_bias, 0, bc_index, bc_index == states + 1, columns, channels, total)
 
 
-@jit_with(do_not_specialize=_ANY_VALUE)
+@jit_with(do_not_specialize=_UNSPECIALISED_ARGUMENTS)
 def backpropagate_convolutions(
     dconvolved: tl.tensor,
     real: tl.tensor,
@@ -560,8 +572,10 @@ def backpropagate_convolutions(
         times = to_times(positions, length, describe_order(branch, length, reversed_bits, interleaved_bits, chunks))
         grads = dconvolved + (branch * batch + sample) * padded_length * padded_channels
         for j in tl.static_range(WIDTH):
-            later = times + (WIDTH - 1 - j)
-            grad = load_tile(grads, padded_channels, later, was_read & (later < length), columns, channels)
+            output_times = times + (WIDTH - 1 - j)
+            grad = load_tile(
+                grads, padded_channels, output_times, was_read & (output_times < length), columns, channels
+            )
             total += load_row(weight + j, WIDTH, columns, channels) * grad.to(tl.float32)
     store_tile(dxz, 2 * channels, sample * length + positions, positions < length, columns, channels, total)
 
@@ -570,79 +584,100 @@ def backpropagate_convolutions(
 
 
 def forward(
-    xz: Tensor, layout: Layout, real: Tensor | None, hidden: Tensor | None, parameters: list[Tensor]
+    xz: Tensor, layout: MixerLayout, real: Tensor | None, hidden: Tensor | None, parameters: list[Tensor]
 ) -> list[Tensor]:
     """Return the two results of `mixer_op.mix`, followed by what `backward` needs."""
     sizes, widths = _derive_sizes(xz, layout)
-    count, length, channels = sizes.branches * sizes.batch, sizes.padded_length, sizes.padded_channels
-    vector = _flatten_dense_tensors(parameters)  # type: ignore[no-untyped-call]
+    num_sequences = sizes.branches * sizes.batch
+    length = sizes.padded_length
+    channels = sizes.padded_channels
+    flat_parameters = _flatten_dense_tensors(parameters)  # type: ignore[no-untyped-call]
     sequences = Sequences(
-        u=xz.new_empty(count, length, channels),
-        dt=xz.new_empty(count, length, channels),
+        u=xz.new_empty(num_sequences, length, channels),
+        dt=xz.new_empty(num_sequences, length, channels),
         A=xz.new_empty(sizes.branches, sizes.states, channels, dtype=torch.float32),
-        BC=xz.new_empty(count, 2 * sizes.states, length, dtype=torch.float32),
+        BC=xz.new_empty(num_sequences, 2 * sizes.states, length, dtype=torch.float32),
         D=xz.new_empty(sizes.branches, channels, dtype=torch.float32),
     )
-    low = xz.new_empty(count, length, widths.rank)
+    low = xz.new_empty(num_sequences, length, widths.rank)
     mean = xz.new_empty(sizes.batch, sizes.length, sizes.channels)
     gated = torch.empty_like(mean)
-    first = None if hidden is None else add_channels(hidden.float().mT)
+    initial_state = None if hidden is None else pad_last_axis(hidden.float().mT)
     with torch.cuda.device_of(xz):  # type: ignore[no-untyped-call]
         _launch_tiles(
             prepare_sequences,
-            (count, length, 1),
+            (num_sequences, length, 1),
             xz.dtype,
             xz,
             real,
-            vector,
+            flat_parameters,
             *sequences,
             low,
             layout.context,
             *sizes,
             *widths,
         )
-        y, entering, leaving = recurrence.forward(sequences, recurrence.choose_segment_length(sequences.u), first)
+        y, entering, leaving = recurrence.forward(
+            sequences, recurrence.choose_segment_length(sequences.u), initial_state
+        )
         _launch_tiles(gate_outputs, mean.shape, xz.dtype, xz, y, mean, gated, *sizes)
     last = leaving.new_empty(0) if hidden is None else _copy_state(leaving[:, -1], sizes)
-    return [gated, last, vector, low, entering, mean, *sequences]
+    return [gated, last, flat_parameters, low, entering, mean, *sequences]
 
 
 def backward(
-    dgated: Tensor, dlast: Tensor | None, xz: Tensor, layout: Layout, real: Tensor | None, saved: list[Tensor]
+    dgated: Tensor, dlast: Tensor | None, xz: Tensor, layout: MixerLayout, real: Tensor | None, saved: list[Tensor]
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the gradients of xz, of the initial states (empty without dlast), and of the vector of parameters."""
     sizes, widths = _derive_sizes(xz, layout)
-    vector, low, entering, mean = saved[:4]
+    flat_parameters, low, entering, mean = saved[:4]
     sequences = Sequences(*saved[4:])
-    count, length, channels = sequences.u.shape
+    num_sequences, length, channels = sequences.u.shape
     dxz, dy, dlow = torch.empty_like(xz), torch.empty_like(sequences.u), torch.empty_like(low)
-    dBC = xz.new_empty(count, length, widths.weights)
-    adjoint = None if dlast is None else add_channels(dlast.mT)
+    dBC = xz.new_empty(num_sequences, length, widths.weights)
+    adjoint = None if dlast is None else pad_last_axis(dlast.mT)
 
     segment_length, segments = recurrence.choose_segment_length(sequences.u), entering.shape[1]
     blocks = -(-sizes.channels // TILES["backpropagate_projections"].columns)
-    span_segments = -(-count * segments * blocks // PROGRAMS)
+    span_segments = -(-num_sequences * segments * blocks // PROGRAMS)
     spans = -(-segments // span_segments)
-    by_span = entering.new_empty(sizes.branches, sizes.batch * spans, vector.shape[0] // sizes.branches)
+    by_span = entering.new_empty(sizes.branches, sizes.batch * spans, flat_parameters.shape[0] // sizes.branches)
     with torch.cuda.device_of(xz):  # type: ignore[no-untyped-call]
         _launch_tiles(backpropagate_gate, (sizes.batch, length, channels), xz.dtype, xz, mean, dgated, dxz, dy, *sizes)
         grads = recurrence.backward(sequences, segment_length, entering, dy, grad_last=adjoint)
         _launch_tiles(
-            sum_over_channels, (count, length, 1), xz.dtype, vector, grads.dt, grads.BC, dlow, dBC, *sizes, *widths
+            sum_over_channels,
+            (num_sequences, length, 1),
+            xz.dtype,
+            flat_parameters,
+            grads.dt,
+            grads.BC,
+            dlow,
+            dBC,
+            *sizes,
+            *widths,
         )
-        tensors = (xz, real, vector, sequences.u, low, dlow, dBC, grads.u, grads.dt, grads.parameters, by_span)
-        shape = (count * spans, 1, sizes.channels)
+        tensors = (xz, real, flat_parameters, sequences.u, low, dlow, dBC, grads.u, grads.dt, grads.parameters, by_span)
+        shape = (num_sequences * spans, 1, sizes.channels)
         _launch_tiles(
             backpropagate_projections, shape, xz.dtype, *tensors, segment_length, span_segments, *sizes, *widths
         )
         _launch_tiles(
-            backpropagate_convolutions, mean.shape, xz.dtype, grads.u, real, vector, dxz, *sizes, widths.convolution
+            backpropagate_convolutions,
+            mean.shape,
+            xz.dtype,
+            grads.u,
+            real,
+            flat_parameters,
+            dxz,
+            *sizes,
+            widths.convolution,
         )
     dhidden = by_span.new_empty(0) if dlast is None else _copy_state(grads.first, sizes)
     return dxz, dhidden, by_span.sum(1).view(-1)
 
 
-def _derive_sizes(xz: Tensor, layout: Layout) -> tuple[Sizes, Widths]:
+def _derive_sizes(xz: Tensor, layout: MixerLayout) -> tuple[Sizes, Widths]:
     batch, length, channels = xz.shape[0], xz.shape[1], xz.shape[2] // 2
     sizes = Sizes(
         branches=layout.branches,

@@ -1,9 +1,9 @@
 """The scan and its convolution in ONNX, for ``torch.onnx.export(…, custom_translation_table=translations())``.
 
 The scan becomes ``Scan`` nodes, so the graph takes sequences of any length and does not grow with them. A runtime
-spends microseconds on each turn of a loop, which is more than the arithmetic of a small state takes. So a long sequence
-with a small state is cut into K chunks of T positions that are scanned side by side: once from zero, which gives the
-state that enters each chunk, and then from those states.
+spends microseconds on each iteration of a loop, which is more than the arithmetic of a small state takes. A long
+sequence with a small state is therefore cut into K chunks of T positions that are scanned in parallel: once from zero,
+which gives the state that enters each chunk, and then from those states.
 
 Sequences are handled with contiguous features, as the mixers hold them, so that the transposes at both ends of an
 operator cancel those of its neighbours. This module needs onnx and onnxscript; the rest of the package does not.
@@ -32,14 +32,14 @@ if TYPE_CHECKING:
 else:  # float tensors by rank, which onnxruntime needs to know in a loop
     Two, Three, Four, Five = (onnxscript.FLOAT[(None,) * rank] for rank in range(2, 6))
 
-SMALL_STATE = 2**12
-"""With more numbers in the states of a batch, scanning twice costs more than the turns of the loop that it saves."""
+MAX_CHUNKED_STATE_SIZE = 2**12
+"""With more state elements in a batch, scanning twice costs more than the loop iterations that it saves."""
 
-LONG = 256
+MIN_CHUNKED_LENGTH = 256
 """Shorter sequences give too few chunks."""
 
-CACHED = 2**17
-"""Most numbers in the states of all chunks together: a turn of the loop should stay in the processor's cache."""
+MAX_TOTAL_STATE_SIZE = 2**17
+"""The limit on the state elements of all chunks together, so that one iteration stays in the processor's cache."""
 
 
 def translations() -> dict[Callable[..., Any], Callable[..., Any]]:
@@ -63,36 +63,38 @@ def _scan(
     keep: bool,
 ) -> tuple[Value, Value, Value]:
     """``medvid::selective_scan``; shapes as in `medvid_scan.scan_op`. No states are kept for a backward pass."""
-    u, delta, B, C = (_swapped(x) for x in (u, delta, B, C))
+    u, delta, B, C = (_swap_layout(x) for x in (u, delta, B, C))
     if delta_bias is not None:
         delta = op.Add(delta, op.Unsqueeze(delta_bias, [1, 2]))
     if softplus:
         delta = _softplus(delta)
     if initial_state is None:
-        h = op.ConstantOfShape(op.Concat(op.Shape(u, end=2), _size(A, 2), _size(A, 1), axis=0))
+        h = op.ConstantOfShape(op.Concat(op.Shape(u, end=2), _get_size(A, 2), _get_size(A, 1), axis=0))
     else:
-        h = _swapped(initial_state)
+        h = _swap_layout(initial_state)
     A = op.Unsqueeze(op.Transpose(A, perm=[0, 2, 1]), [1])
-    chunks = _chunks(_size(u, 2), op.Size(h))
-    visits, places = _rows(op.Shape(u, end=3), order, chunks)
-    last, y = _recurrence(h, A, *(_visited(x, visits) for x in (delta, op.Mul(delta, u), B, C)))
-    y = op.Gather(op.Flatten(y, axis=-1), places)
+    chunks = _choose_num_chunks(_get_size(u, 2), op.Size(h))
+    step_indices, position_indices = _make_gather_indices(op.Shape(u, end=3), order, chunks)
+    last, y = _recurrence(h, A, *(_gather_steps(x, step_indices) for x in (delta, op.Mul(delta, u), B, C)))
+    y = op.Gather(op.Flatten(y, axis=-1), position_indices)
     if D is not None:
         y = op.Add(y, op.Mul(u, op.Unsqueeze(D, [1, 2])))
     if z is not None:
-        y = op.Mul(y, _silu(_swapped(z)))
-    return _swapped(y), _swapped(last), op.ConstantOfShape(_ints(0, 0, 0, 0, 0))
+        y = op.Mul(y, _silu(_swap_layout(z)))
+    return _swap_layout(y), _swap_layout(last), op.ConstantOfShape(_ints(0, 0, 0, 0, 0))
 
 
-def _chunks(length: Value, state: Value) -> Value:
-    """Return K as [1], from the length [1] and the numbers in the states of the batch."""
+def _choose_num_chunks(length: Value, state_size: Value) -> Value:
+    """Return the number of chunks K as [1], from the length [1] and the number of state elements in the batch."""
     root = op.Cast(op.Sqrt(op.Cast(length, to=onnx.TensorProto.FLOAT)), to=onnx.TensorProto.INT64)
-    pays = op.And(op.GreaterOrEqual(length, _ints(LONG)), op.LessOrEqual(state, _ints(SMALL_STATE)))
-    return op.Where(pays, op.Min(root, op.Div(_ints(CACHED), state)), _ints(1))
+    is_worth_chunking = op.And(
+        op.GreaterOrEqual(length, _ints(MIN_CHUNKED_LENGTH)), op.LessOrEqual(state_size, _ints(MAX_CHUNKED_STATE_SIZE))
+    )
+    return op.Where(is_worth_chunking, op.Min(root, op.Div(_ints(MAX_TOTAL_STATE_SIZE), state_size)), _ints(1))
 
 
-def _rows(sizes: Value, order: Value, chunks: Value) -> tuple[Value, Value]:
-    """Return where to gather a sequence's features from, to bring them into the order of the visits and back.
+def _make_gather_indices(sizes: Value, order: Value, chunks: Value) -> tuple[Value, Value]:
+    """Return the Gather indices that bring a sequence into chunked scan order, and those that bring it back.
 
     Args:
         sizes: G, B and L.
@@ -100,25 +102,29 @@ def _rows(sizes: Value, order: Value, chunks: Value) -> tuple[Value, Value]:
         chunks: K.
 
     Returns:
-        For each visit [T,G,B,K] its row of [G*B*L,X], or -1 after the end of the sequence; and for each position
+        For each step [T,G,B,K] its row of [G*B*L,X], or -1 after the end of the sequence; and for each position
         [G,B,L] its row of [T*G*B*K,X].
     """
-    sequences, length = op.Slice(sizes, [0], [2]), op.Slice(sizes, [2], [3])
+    sequences = op.Slice(sizes, [0], [2])
+    length = op.Slice(sizes, [2], [3])
     steps = op.Div(op.Add(length, op.Sub(chunks, _ints(1))), chunks)
-    rows = _numbered(sizes)
-    places = op.Transpose(_numbered(op.Concat(steps, sequences, chunks, axis=0)), perm=[1, 2, 3, 0])
-    places = op.Slice(op.Reshape(places, [0, 0, -1]), [0], length, [2])
+    rows = _make_index_tensor(sizes)
+    position_indices = op.Transpose(_make_index_tensor(op.Concat(steps, sequences, chunks, axis=0)), perm=[1, 2, 3, 0])
+    position_indices = op.Slice(op.Reshape(position_indices, [0, 0, -1]), [0], length, [2])
     if order is not None:
         order = op.Expand(op.Unsqueeze(order, [1]), sizes)
-        rows, places = op.GatherElements(rows, order, axis=2), op.ScatterElements(places, order, places, axis=2)
-    missing = op.Sub(op.Mul(steps, chunks), length)
-    rows = op.Pad(rows, op.Concat(_ints(0, 0, 0, 0, 0), missing, axis=0), op.Constant(value_int=-1))
-    return op.Transpose(op.Reshape(rows, op.Concat(sequences, chunks, steps, axis=0)), perm=[3, 0, 1, 2]), places
+        rows = op.GatherElements(rows, order, axis=2)
+        position_indices = op.ScatterElements(position_indices, order, position_indices, axis=2)
+    padding = op.Sub(op.Mul(steps, chunks), length)
+    rows = op.Pad(rows, op.Concat(_ints(0, 0, 0, 0, 0), padding, axis=0), op.Constant(value_int=-1))
+    return op.Transpose(
+        op.Reshape(rows, op.Concat(sequences, chunks, steps, axis=0)), perm=[3, 0, 1, 2]
+    ), position_indices
 
 
-def _visited(x: Value, visits: Value) -> Value:
+def _gather_steps(x: Value, step_indices: Value) -> Value:
     """[G,B,L,X] -> [T,G,B,K,X]; zeros after the end of the sequence, which leave a state as it is."""
-    return op.Gather(op.Pad(op.Flatten(x, axis=-1), [0, 0, 1, 0]), visits)
+    return op.Gather(op.Pad(op.Flatten(x, axis=-1), [0, 0, 1, 0]), step_indices)
 
 
 @onnxscript.script(default_opset=op)
@@ -147,6 +153,8 @@ def _recurrence(h: Four, A: Four, delta: Five, drive: Five, B: Five, C: Five) ->
         Cs = op.Reshape(op.Transpose(C, perm=[0, 4, 1, 2, 3]), [0, 0, 1, -1])
         ones = op.Expand(op.Constant(value_floats=[1.0]), op.Shape(start, end=1))
 
+        # The bodies of three Scans: `advance` runs each chunk from zero, `carry` passes the state from chunk to chunk,
+        # and `step` runs each chunk again from its true initial state, with outputs.
         @onnxscript.graph()
         def advance(before: Three, so_far: Two, delta_t: Two, drive_t: Two, B_t: Three):  # type: ignore[no-untyped-def]  # noqa: ANN202
             return op.Exp(delta_t * rates) * before + B_t * drive_t, so_far + delta_t
@@ -178,7 +186,7 @@ def _causal_conv(x: Value, weight: Value, bias: Value, order: Value, backend: st
     x = op.Transpose(x, perm=[0, 2, 1])
     sizes = op.Concat(op.Shape(x, end=2), _ints(groups), axis=0)
     x = op.Tile(x, [1, 1, groups]) if order is None else op.Gather(x, op.Transpose(order), axis=1)
-    y = op.Conv(  # as a picture of one row: runtimes have fast kernels for those
+    y = op.Conv(  # as an image of one row: runtimes have fast kernels for those
         op.Transpose(op.Unsqueeze(op.Reshape(x, [0, 0, -1]), [1]), perm=[0, 3, 1, 2]),
         op.Reshape(weight, [groups * channels, 1, 1, width]),
         op.Reshape(bias, [-1]),
@@ -186,10 +194,12 @@ def _causal_conv(x: Value, weight: Value, bias: Value, order: Value, backend: st
         pads=[0, width - 1, 0, 0],
     )
     y = _silu(op.Reshape(op.Transpose(y, perm=[0, 2, 3, 1]), [-1, channels]))
-    places = op.Transpose(_numbered(sizes), perm=[2, 0, 1])
+    position_indices = op.Transpose(_make_index_tensor(sizes), perm=[2, 0, 1])
     if order is not None:
-        places = op.ScatterElements(places, op.Expand(op.Unsqueeze(order, [1]), op.Shape(places)), places, axis=2)
-    return _swapped(op.Gather(y, places))
+        position_indices = op.ScatterElements(
+            position_indices, op.Expand(op.Unsqueeze(order, [1]), op.Shape(position_indices)), position_indices, axis=2
+        )
+    return _swap_layout(op.Gather(y, position_indices))
 
 
 def _silu(x: Value) -> Value:
@@ -198,24 +208,25 @@ def _silu(x: Value) -> Value:
 
 def _softplus(x: Value) -> Value:
     """max(x, 0) + log1p(exp(-|x|)); onnxruntime's own Softplus is several times slower."""
-    one, small = op.Constant(value_float=1.0), op.Exp(op.Neg(op.Abs(x)))
-    rounded = op.Add(small, one)
-    lost = op.Sub(small, op.Sub(rounded, one))
-    return op.Add(op.Relu(x), op.Add(op.Log(rounded), lost))
+    one = op.Constant(value_float=1.0)
+    exponential = op.Exp(op.Neg(op.Abs(x)))
+    rounded = op.Add(exponential, one)
+    rounding_error = op.Sub(exponential, op.Sub(rounded, one))  # ONNX has no log1p
+    return op.Add(op.Relu(x), op.Add(op.Log(rounded), rounding_error))
 
 
-def _swapped(x: Value) -> Value:
+def _swap_layout(x: Value) -> Value:
     """[B,G,X,L] <-> [G,B,L,X]."""
     return op.Transpose(x, perm=[1, 0, 3, 2])
 
 
-def _numbered(sizes: Value) -> Value:
+def _make_index_tensor(sizes: Value) -> Value:
     """0, 1, 2, … in a tensor of these sizes."""
     count = op.ReduceProd(sizes, keepdims=0)
     return op.Reshape(op.Range(op.Constant(value_int=0), count, op.Constant(value_int=1)), sizes)
 
 
-def _size(x: Value, axis: int) -> Value:
+def _get_size(x: Value, axis: int) -> Value:
     return op.Shape(x, start=axis, end=axis + 1)
 
 

@@ -7,7 +7,7 @@ from torch import Tensor
 
 
 class Order(enum.Enum):
-    """As the tokens are given; reversed; or cut into equal chunks, taking one token of each chunk in turn."""
+    """A scan order: forward, reversed, or interleaved, which takes one token from each of equal chunks in turn."""
 
     FORWARD = enum.auto()
     REVERSED = enum.auto()

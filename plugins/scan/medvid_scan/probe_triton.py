@@ -1,4 +1,4 @@
-"""Whether Triton can launch a kernel here. It compiles its own launcher, with the C compiler and Python's headers."""
+"""Probe whether Triton can launch a kernel here. It compiles a launcher, which needs a C compiler and Python.h."""
 
 import os
 import shutil
@@ -18,31 +18,34 @@ jit: Callable[[Callable[..., Any]], Any] = triton.jit
 
 @jit
 def nothing(number: tl.tensor) -> None:
-    """A kernel without tensors, which no tracing mode or default device of the caller can affect."""
+    """An empty kernel. It takes no tensors, so that no tracing mode or default device of the caller affects it."""
 
 
-def failure() -> str | None:
+def explain_launch_failure() -> str | None:
     """Return why Triton cannot launch kernels, and what to install; None if it can.
 
-    If it cannot, PyTorch is told to use its own kernels for the few operations that it would leave to Triton.
+    If it cannot, PyTorch's few Triton-based operations are switched to their built-in kernels.
     """
     try:
         nothing[(1,)](0)
     except Exception as error:
-        reason = missing_tools() or f"Triton cannot launch a kernel: {type(error).__name__}: {_first_line(error)}"
+        reason = (
+            describe_missing_tools() or f"Triton cannot launch a kernel: {type(error).__name__}: {_first_line(error)}"
+        )
     else:
         # older versions compile a launcher for every kernel: that of the probe may come from another machine's cache
-        reason = missing_tools() if hasattr(driver, "make_launcher") and sys.platform == "linux" else ""
+        reason = describe_missing_tools() if hasattr(driver, "make_launcher") and sys.platform == "linux" else ""
     if reason and (native := getattr(torch.backends, "python_native", None)) is not None:
         native.triton.disable()
     return reason or None
 
 
-def missing_tools() -> str:
+def describe_missing_tools() -> str:
     """Return what Triton lacks to compile its launcher, and how to get it; empty if it lacks nothing."""
-    needs, packages = [], []
-    if chosen := os.environ.get("CC"):
-        if not shutil.which(chosen):
+    needs = []
+    packages = []
+    if compiler := os.environ.get("CC"):
+        if not shutil.which(compiler):
             return "Triton needs a C compiler, and the variable CC names none (correct or unset it)"
     elif not (shutil.which("gcc") or shutil.which("clang")):
         needs.append("a C compiler")
@@ -53,8 +56,8 @@ def missing_tools() -> str:
         packages.append(f"python{sysconfig.get_python_version()}-dev")
     if not needs:
         return ""
-    how = f" (on Debian or Ubuntu: sudo apt install {' '.join(packages)})" if sys.platform == "linux" else ""
-    return f"Triton needs {' and '.join(needs)}{how}"
+    install_hint = f" (on Debian or Ubuntu: sudo apt install {' '.join(packages)})" if sys.platform == "linux" else ""
+    return f"Triton needs {' and '.join(needs)}{install_hint}"
 
 
 def _first_line(error: Exception) -> str:

@@ -1,10 +1,11 @@
 # Kernels build up tuples in loops; Triton does not support starred expressions.
 # ruff: noqa: RUF005
 # mypy: disable-error-code="assignment,misc"
-"""The recurrence of the fused mixers as Triton kernels, forward and backward, computed in float32.
+"""The SSM recurrence of the fused mixers as Triton kernels, forward and backward, computed in float32.
 
-The kernels take S sequences in visiting order, padded with zeros (`pad_length`, `pad_channels`), so they need no masks:
-a step of zero leaves a state as it is. `mixer_triton` writes their inputs in this layout.
+The kernels take S sequences of length L with E channels and N states, already in scan order. They are padded with zeros
+(`pad_length`, `pad_channels`), so the kernels need no masks: a step size dt of zero leaves a state unchanged.
+`mixer_triton` writes the inputs in this layout. The *adjoint* is the gradient of the loss with respect to the state.
 
 **Tiles.** A program is one warp, and a thread owns `PER_LANE` channels. It holds a few successive times in registers,
 as a tuple of tensors [LANES, PER_LANE], and loops over the states. The recurrence and the sums over states are then
@@ -20,7 +21,7 @@ backward pass does the same for the adjoint. Its first sweep also leaves a check
     ddt_t = sum_n e_t h_{t-1} A + dx_t u_t
     dB_t = sum_d g_t x_t             dC_t = sum_d h_t dy_t             dA = sum_t e_t h_{t-1} dt_t
 
-Each of the four passes takes one exponential for every element and state, and these bound the first three.
+Each of the four passes takes one exponential for every element and state, which limits the speed of the first three.
 There are no atomics and every sum has a fixed order, so results are bit-identical from run to run.
 """
 
@@ -44,9 +45,9 @@ PER_LANE = tl.constexpr(2)
 BLOCK = tl.constexpr(64)
 """Channels of a program."""
 TILE = tl.constexpr(16)
-"""Times that `sweep_segments` holds in registers."""
+"""Time steps that `sweep_segments` holds in registers."""
 CHECKPOINT = tl.constexpr(8)
-"""Times that `compute_gradients` holds in registers."""
+"""Time steps between two checkpoints of the state; `compute_gradients` holds as many in registers."""
 LINKS = tl.constexpr(16)
 """Segments that `link_segments` loads at once."""
 LOG2_E = tl.constexpr(1.4426950408889634)
@@ -73,7 +74,7 @@ PROGRAMS = 3000
 """Programs that keep a large GPU busy. Segments are shortened until there are as many."""
 OPTIONS: dict[str, Any] = {"num_warps": 1}
 
-_ANY_VALUE = ["batch", "states", "segment_length", "segments"]
+_UNSPECIALISED_ARGUMENTS = ["batch", "states", "segment_length", "segments"]
 """Arguments whose values must not make Triton compile a kernel again."""
 
 
@@ -156,15 +157,15 @@ def silu_slope(x: tl.tensor) -> tl.tensor:
 
 @jit
 def locate_block(channels: tl.tensor) -> tl.tuple:
-    """A program's index among those of its block of channels, and these channels [LANES, PER_LANE]."""
+    """Return a program's index among those of its block of channels, and these channels [LANES, PER_LANE]."""
     blocks = channels // BLOCK
-    within = tl.arange(0, LANES)[:, None] * PER_LANE + tl.arange(0, PER_LANE)[None, :]
-    return tl.program_id(0) // blocks, tl.program_id(0) % blocks * BLOCK + within
+    offsets = tl.arange(0, LANES)[:, None] * PER_LANE + tl.arange(0, PER_LANE)[None, :]
+    return tl.program_id(0) // blocks, tl.program_id(0) % blocks * BLOCK + offsets
 
 
 @jit
 def load_rows(pointers: tl.tensor, stride: tl.tensor, COUNT: tl.constexpr) -> tl.tuple:
-    """Successive rows, in float32."""
+    """Load COUNT successive rows as a tuple, in float32."""
     rows = ()
     for _ in tl.static_range(COUNT):
         rows = rows + (tl.load(pointers).to(tl.float32),)
@@ -183,13 +184,13 @@ def multiply_rows(left: tl.tuple, right: tl.tuple) -> tl.tuple:
 
 @jit
 def load_weights(pointer: tl.tensor, COUNT: tl.constexpr) -> tl.tensor:
-    """Successive times of B or C, one in each lane."""
+    """Load successive time steps of B or C, one into each lane."""
     return tl.load(pointer + tl.arange(0, LANES) % COUNT)
 
 
 @jit
 def broadcast_lane(values: tl.tensor, LANE: tl.constexpr) -> tl.tensor:
-    """The value of one lane in all, [LANES, 1]."""
+    """Broadcast the value of one lane to all, [LANES, 1]."""
     return tl.gather(values, tl.full([LANES], LANE, tl.int32), 0)[:, None]
 
 
@@ -214,7 +215,7 @@ def sum_over_lanes(values: tl.tuple) -> tl.tensor:
 # -- Kernels ---------------------------------------------------------------------------------------------------------
 
 
-@jit_with(do_not_specialize=_ANY_VALUE)
+@jit_with(do_not_specialize=_UNSPECIALISED_ARGUMENTS)
 def sweep_segments(
     u: tl.tensor,
     dt: tl.tensor,
@@ -237,68 +238,70 @@ def sweep_segments(
 ) -> None:
     """Run the recurrence through every segment, from `entering` (None: zero) to `leaving`, both [S,segments,N,E].
 
-    It writes those of these that are not None: `durations` [S,segments,E], the sums of the step sizes; the outputs y;
-    and, given dy, the `adjoints` that leave the segments backwards if none enters, and `checkpoints`
-    [S,L/CHECKPOINT,N,E]. Between tiles, the states wait in `leaving`.
+    Each of these outputs is written unless it is None: `durations` [S,segments,E], the sums of the step sizes; y; and,
+    given dy, the `adjoints` that leave the segments backwards if none enters, and `checkpoints` [S,L/CHECKPOINT,N,E].
+    Between tiles, the states are stored in `leaving`.
     """
     index, columns = locate_block(channels)
     sequence = (index // segments).to(tl.int64)
     start = index % segments * segment_length
     group = sequence // batch
     A += group * states * channels
-    own = index.to(tl.int64) * states * channels
-    leaving += own
-    source = leaving if entering is None else entering + own
+    segment_offset = index.to(tl.int64) * states * channels
+    leaving += segment_offset
+    source = leaving if entering is None else entering + segment_offset
     duration = tl.zeros([LANES, PER_LANE], tl.float32)
     for time in range(start, tl.minimum(start + segment_length, length), TILE):
         row = sequence * length + time
-        steps = load_rows(dt + row * channels + columns, channels, TILE)
-        inputs = load_rows(u + row * channels + columns, channels, TILE)
-        drives = multiply_rows(steps, inputs)
+        dt_tile = load_rows(dt + row * channels + columns, channels, TILE)
+        u_tile = load_rows(u + row * channels + columns, channels, TILE)
+        dt_u = multiply_rows(dt_tile, u_tile)
         if y is not None:
-            outputs = multiply_rows(inputs, (tl.load(D + group * channels + columns),) * TILE)
+            outputs = multiply_rows(u_tile, (tl.load(D + group * channels + columns),) * TILE)
         is_later = tl.full([1, 1], time, tl.int32) > start
         has_state = is_later | (entering is not None)
-        weights = BC + sequence * 2 * states * length + time
+        BC_pointer = BC + sequence * 2 * states * length + time
 
         # Every iteration loads what the next one needs, which hides the latency of memory.
-        next_rate = tl.load(A + columns)
+        next_A = tl.load(A + columns)
         next_state = tl.load(source + columns, mask=has_state, other=0.0)
-        next_B, next_C = load_weights(weights, TILE), load_weights(weights + states * length, TILE)
+        next_B, next_C = load_weights(BC_pointer, TILE), load_weights(BC_pointer + states * length, TILE)
         if dy is not None:
             grads = load_rows(dy + row * channels + columns, channels, TILE)
-            next_adjoint = tl.load(adjoints + own + columns, mask=is_later, other=0.0)
+            next_adjoint = tl.load(adjoints + segment_offset + columns, mask=is_later, other=0.0)
         for n in range(states):
-            rate, state, B, C = next_rate * LOG2_E, next_state, next_B, next_C
-            ahead = tl.minimum(n + 1, states - 1)
-            next_rate = tl.load(A + ahead * channels + columns)
-            next_state = tl.load(source + ahead * channels + columns, mask=has_state, other=0.0)
-            next_B = load_weights(weights + ahead * length, TILE)
-            next_C = load_weights(weights + (states + ahead) * length, TILE)
+            A_log2, state, B, C = next_A * LOG2_E, next_state, next_B, next_C
+            next_n = tl.minimum(n + 1, states - 1)
+            next_A = tl.load(A + next_n * channels + columns)
+            next_state = tl.load(source + next_n * channels + columns, mask=has_state, other=0.0)
+            next_B = load_weights(BC_pointer + next_n * length, TILE)
+            next_C = load_weights(BC_pointer + (states + next_n) * length, TILE)
             if dy is not None:
                 adjoint = next_adjoint
-                next_adjoint = tl.load(adjoints + own + ahead * channels + columns, mask=is_later, other=0.0)
-                decay_so_far = tl.exp2(duration * rate)
+                next_adjoint = tl.load(
+                    adjoints + segment_offset + next_n * channels + columns, mask=is_later, other=0.0
+                )
+                decay_so_far = tl.exp2(duration * A_log2)
             sums = ()
             for s in tl.static_range(TILE):
-                decay = tl.exp2(steps[s] * rate)
+                decay = tl.exp2(dt_tile[s] * A_log2)
                 if dy is not None:
                     if s % CHECKPOINT.value == 0:
                         checkpoint = (row // CHECKPOINT + s // CHECKPOINT.value) * states + n
                         tl.store(checkpoints + checkpoint * channels + columns, state)
                     decay_so_far *= decay
                     adjoint += decay_so_far * (grads[s] * broadcast_lane(C, s))
-                state = decay * state + drives[s] * broadcast_lane(B, s)
+                state = decay * state + dt_u[s] * broadcast_lane(B, s)
                 if y is not None:
                     sums = sums + (outputs[s] + state * broadcast_lane(C, s),)
             tl.store(leaving + n * channels + columns, state)
             if y is not None:
                 outputs = sums
             if dy is not None:
-                tl.store(adjoints + own + n * channels + columns, adjoint)
+                tl.store(adjoints + segment_offset + n * channels + columns, adjoint)
         source = leaving
         for s in tl.static_range(TILE):
-            duration += steps[s]
+            duration += dt_tile[s]
             if y is not None:
                 tl.store(y + (row + s) * channels + columns, outputs[s])
         tl.debug_barrier()  # the next tile loads what this one has stored
@@ -306,7 +309,7 @@ def sweep_segments(
         tl.store(durations + index.to(tl.int64) * channels + columns, duration)
 
 
-@jit_with(do_not_specialize=[*_ANY_VALUE, "backwards"])
+@jit_with(do_not_specialize=[*_UNSPECIALISED_ARGUMENTS, "backwards"])
 def link_segments(
     A: tl.tensor,
     durations: tl.tensor,
@@ -318,33 +321,34 @@ def link_segments(
     segments: tl.tensor,
     backwards: tl.tensor,
 ) -> None:
-    """Replace `values` [S,segments,N,E], which leave the segments if zero enters, by those that do enter them.
+    """Propagate states across segments, in place.
 
-    `first` [S,N,E] enters the sequence; None is zero.
+    On entry, `values` [S,segments,N,E] holds each segment's final state when it starts from zero. On return, it holds
+    each segment's true initial state. `first` [S,N,E] is the initial state of the sequence; None is zero.
     """
     index, columns = locate_block(channels)
     sequence, n = (index // states).to(tl.int64), index % states
-    rate = tl.load(A + (sequence // batch * states + n) * channels + columns) * LOG2_E
+    A_log2 = tl.load(A + (sequence // batch * states + n) * channels + columns) * LOG2_E
     value = tl.zeros([LANES, PER_LANE], tl.float32)
     if first is not None:
         value = tl.load(first + index.to(tl.int64) * channels + columns)
     for done in range(0, segments, LINKS):
-        pointers, elapsed, added = (), (), ()
+        pointers, elapsed, local_values = (), (), ()
         for s in tl.static_range(LINKS):
             exists = tl.full([1, 1], done + s, tl.int32) < segments
             segment = sequence * segments + tl.where(backwards != 0, segments - 1 - done - s, done + s)
             pointers = pointers + (values + (segment * states + n) * channels + columns,)
             elapsed = elapsed + (tl.load(durations + segment * channels + columns, mask=exists, other=0.0),)
-            added = added + (tl.load(pointers[s], mask=exists, other=0.0),)
+            local_values = local_values + (tl.load(pointers[s], mask=exists, other=0.0),)
         tl.debug_barrier()
         for s in tl.static_range(LINKS):
             tl.store(pointers[s], value, mask=tl.full([1, 1], done + s, tl.int32) < segments)
             # where A is positive the decay may be infinite, but a state of zero stays zero
-            decay = tl.minimum(tl.exp2(elapsed[s] * rate), HUGE, propagate_nan=tl.PropagateNan.ALL)
-            value = decay * value + added[s]
+            decay = tl.minimum(tl.exp2(elapsed[s] * A_log2), HUGE, propagate_nan=tl.PropagateNan.ALL)
+            value = decay * value + local_values[s]
 
 
-@jit_with(do_not_specialize=_ANY_VALUE)
+@jit_with(do_not_specialize=_UNSPECIALISED_ARGUMENTS)
 def compute_gradients(
     u: tl.tensor,
     dt: tl.tensor,
@@ -386,58 +390,58 @@ def compute_gradients(
     for done in range(0, stop - start, CHECKPOINT):
         time = stop - CHECKPOINT - done
         row = sequence * length + time
-        steps = load_rows(dt + row * channels + columns, channels, CHECKPOINT)
-        drives = multiply_rows(steps, load_rows(u + row * channels + columns, channels, CHECKPOINT))
-        grads = load_rows(dy + row * channels + columns, channels, CHECKPOINT)
+        dt_tile = load_rows(dt + row * channels + columns, channels, CHECKPOINT)
+        dt_u = multiply_rows(dt_tile, load_rows(u + row * channels + columns, channels, CHECKPOINT))
+        dy_tile = load_rows(dy + row * channels + columns, channels, CHECKPOINT)
         checkpoint = checkpoints + row // CHECKPOINT * states * channels
-        weights = BC + sequence * 2 * states * length + time
-        grad_drives, grad_steps = (zero,) * CHECKPOINT, (zero,) * CHECKPOINT
+        BC_pointer = BC + sequence * 2 * states * length + time
+        grad_dt_u, grad_dt = (zero,) * CHECKPOINT, (zero,) * CHECKPOINT
 
-        next_rate, next_state = tl.load(A + columns), tl.load(checkpoint + columns)
+        next_A, next_state = tl.load(A + columns), tl.load(checkpoint + columns)
         next_adjoint = tl.load(adjoints + columns)
-        next_B, next_C = load_weights(weights, CHECKPOINT), load_weights(weights + states * length, CHECKPOINT)
+        next_B, next_C = load_weights(BC_pointer, CHECKPOINT), load_weights(BC_pointer + states * length, CHECKPOINT)
         for n in range(states):
-            rate, state, adjoint, B, C = next_rate, next_state.to(tl.float32), next_adjoint, next_B, next_C
-            ahead = tl.minimum(n + 1, states - 1)
-            next_rate = tl.load(A + ahead * channels + columns)
-            next_state = tl.load(checkpoint + ahead * channels + columns)
-            next_adjoint = tl.load(adjoints + ahead * channels + columns)
-            next_B = load_weights(weights + ahead * length, CHECKPOINT)
-            next_C = load_weights(weights + (states + ahead) * length, CHECKPOINT)
-            grad_rate_so_far = tl.load(
+            A_n, state, adjoint, B, C = next_A, next_state.to(tl.float32), next_adjoint, next_B, next_C
+            next_n = tl.minimum(n + 1, states - 1)
+            next_A = tl.load(A + next_n * channels + columns)
+            next_state = tl.load(checkpoint + next_n * channels + columns)
+            next_adjoint = tl.load(adjoints + next_n * channels + columns)
+            next_B = load_weights(BC_pointer + next_n * length, CHECKPOINT)
+            next_C = load_weights(BC_pointer + (states + next_n) * length, CHECKPOINT)
+            grad_A_so_far = tl.load(
                 dparameters + n * channels + columns, mask=tl.full([1, 1], done, tl.int32) > 0, other=0.0
             )
 
             decays, previous, grad_C = (), (), ()
             for s in tl.static_range(CHECKPOINT):
-                decays = decays + (tl.exp2(steps[s] * (rate * LOG2_E)),)
+                decays = decays + (tl.exp2(dt_tile[s] * (A_n * LOG2_E)),)
                 previous = previous + (state,)
-                state = decays[s] * state + drives[s] * broadcast_lane(B, s)
-                grad_C = grad_C + (tl.sum(state * grads[s], 1),)
+                state = decays[s] * state + dt_u[s] * broadcast_lane(B, s)
+                grad_C = grad_C + (tl.sum(state * dy_tile[s], 1),)
 
-            grad_rate, grad_B, drive_sums, step_sums = zero, (), (), ()
+            grad_A, grad_B, new_grad_dt_u, new_grad_dt = zero, (), (), ()
             for s in tl.static_range(CHECKPOINT - 1, -1, -1):
-                grad_state = adjoint + grads[s] * broadcast_lane(C, s)
+                grad_state = adjoint + dy_tile[s] * broadcast_lane(C, s)
                 adjoint = decays[s] * grad_state
                 grad_exponent = adjoint * previous[s]
-                grad_rate += grad_exponent * steps[s]
-                grad_B = (tl.sum(grad_state * drives[s], 1),) + grad_B
-                drive_sums = (grad_drives[s] + grad_state * broadcast_lane(B, s),) + drive_sums
-                step_sums = (grad_steps[s] + grad_exponent * rate,) + step_sums
-            grad_drives, grad_steps = drive_sums, step_sums
+                grad_A += grad_exponent * dt_tile[s]
+                grad_B = (tl.sum(grad_state * dt_u[s], 1),) + grad_B
+                new_grad_dt_u = (grad_dt_u[s] + grad_state * broadcast_lane(B, s),) + new_grad_dt_u
+                new_grad_dt = (grad_dt[s] + grad_exponent * A_n,) + new_grad_dt
+            grad_dt_u, grad_dt = new_grad_dt_u, new_grad_dt
             tl.store(adjoints + n * channels + columns, adjoint)
-            tl.store(dparameters + n * channels + columns, grad_rate_so_far + grad_rate)
+            tl.store(dparameters + n * channels + columns, grad_A_so_far + grad_A)
             tl.store(dBC + (n * length + time), sum_over_lanes(grad_B + grad_C), mask=lane < 2 * CHECKPOINT)
 
         tl.debug_barrier()  # the next tile loads what this one has stored
-        inputs = load_rows(u + row * channels + columns, channels, CHECKPOINT)  # again, to spare registers
+        u_tile = load_rows(u + row * channels + columns, channels, CHECKPOINT)  # again, to spare registers
         skip = tl.load(D + group * channels + columns)
         for s in tl.static_range(CHECKPOINT):
-            grad_step = (grad_drives[s] * inputs[s] + grad_steps[s]) * softplus_slope(steps[s])
-            tl.store(ddt + (row + s) * channels + columns, grad_step)
-            tl.store(du + (row + s) * channels + columns, grad_drives[s] * steps[s] + skip * grads[s])
-            grad_skip += grads[s] * inputs[s]
-            grad_bias += grad_step
+            grad_delta = (grad_dt_u[s] * u_tile[s] + grad_dt[s]) * softplus_slope(dt_tile[s])
+            tl.store(ddt + (row + s) * channels + columns, grad_delta)
+            tl.store(du + (row + s) * channels + columns, grad_dt_u[s] * dt_tile[s] + skip * dy_tile[s])
+            grad_skip += dy_tile[s] * u_tile[s]
+            grad_bias += grad_delta
     tl.store(dparameters + states * channels + columns, grad_skip)
     tl.store(dparameters + (states + 1) * channels + columns, grad_bias)
 
@@ -461,7 +465,7 @@ def pad_channels(channels: int) -> int:
     return channels + -channels % int(BLOCK.value)
 
 
-def add_channels(x: Tensor) -> Tensor:
+def pad_last_axis(x: Tensor) -> Tensor:
     """Pad the last axis as channels are padded, and return a contiguous tensor."""
     padding = pad_channels(x.shape[-1]) - x.shape[-1]
     return (F.pad(x, (0, padding)) if padding else x).contiguous()
@@ -483,10 +487,11 @@ def forward(sequences: Sequences, segment_length: int, first: Tensor | None = No
     """
     programs, sizes = _plan_launch(sequences, segment_length)
     _, channels, states, _, _, segments = sizes
-    count = sequences.u.shape[0]
-    entering = sequences.A.new_empty(count, segments, states, channels)
-    durations = entering.new_empty(count, segments, channels)
-    y, leaving = torch.empty_like(sequences.u), torch.empty_like(entering)
+    num_sequences = sequences.u.shape[0]
+    entering = sequences.A.new_empty(num_sequences, segments, states, channels)
+    durations = entering.new_empty(num_sequences, segments, channels)
+    y = torch.empty_like(sequences.u)
+    leaving = torch.empty_like(entering)
     launch(
         sweep_segments,
         programs,
@@ -501,7 +506,7 @@ def forward(sequences: Sequences, segment_length: int, first: Tensor | None = No
         *sizes,
         **OPTIONS,
     )
-    _link(sequences.A, durations, entering, first, backwards=False)
+    _launch_link_segments(sequences.A, durations, entering, first, backwards=False)
     launch(sweep_segments, programs, *sequences, entering, leaving, None, y, None, None, None, *sizes, **OPTIONS)
     return y, entering, leaving
 
@@ -524,13 +529,14 @@ def backward(
     """
     programs, sizes = _plan_launch(sequences, segment_length)
     _, channels, states, length, _, segments = sizes
-    count = dy.shape[0]
+    num_sequences = dy.shape[0]
     adjoints = torch.empty_like(entering)
-    durations = entering.new_empty(count, segments, channels)
+    durations = entering.new_empty(num_sequences, segments, channels)
     # Rounding a checkpoint does not accumulate. float16 would lack the range.
-    kept_type = torch.bfloat16 if dy.dtype == torch.bfloat16 else torch.float32
-    checkpoints = dy.new_empty(count, length // CHECKPOINT.value, states, channels, dtype=kept_type)
-    dparameters = entering.new_empty(count, segments, states + 2, channels)  # until then, room for the sweep's states
+    checkpoint_dtype = torch.bfloat16 if dy.dtype == torch.bfloat16 else torch.float32
+    checkpoints = dy.new_empty(num_sequences, length // CHECKPOINT.value, states, channels, dtype=checkpoint_dtype)
+    # The sweep below first uses this tensor as scratch memory for its states.
+    dparameters = entering.new_empty(num_sequences, segments, states + 2, channels)
     launch(
         sweep_segments,
         programs,
@@ -545,8 +551,8 @@ def backward(
         *sizes,
         **OPTIONS,
     )
-    _link(sequences.A, durations, adjoints, grad_last, backwards=True)
-    dBC = entering.new_empty(count, channels // BLOCK.value, 2 * states, length)
+    _launch_link_segments(sequences.A, durations, adjoints, grad_last, backwards=True)
+    dBC = entering.new_empty(num_sequences, channels // BLOCK.value, 2 * states, length)
     grads = (dy, torch.empty_like(sequences.dt), dparameters, dBC)
     launch(compute_gradients, programs, *sequences, dy, adjoints, checkpoints, *grads, *sizes, **OPTIONS)
     return PartialGradients(*grads, first=adjoints[:, 0])
@@ -554,15 +560,15 @@ def backward(
 
 def _plan_launch(sequences: Sequences, segment_length: int) -> tuple[int, tuple[int, ...]]:
     """The number of programs, one for each segment and block of channels, and the kernels' last arguments."""
-    count, length, channels = sequences.u.shape
+    num_sequences, length, channels = sequences.u.shape
     groups, states, _ = sequences.A.shape
     segments = -(-length // segment_length)
-    programs = count * segments * channels // BLOCK.value
-    return programs, (count // groups, channels, states, length, segment_length, segments)
+    programs = num_sequences * segments * channels // BLOCK.value
+    return programs, (num_sequences // groups, channels, states, length, segment_length, segments)
 
 
-def _link(A: Tensor, durations: Tensor, values: Tensor, first: Tensor | None, backwards: bool) -> None:
-    count, segments, states, channels = values.shape
-    programs = count * states * channels // BLOCK.value
-    sizes = (count // A.shape[0], channels, states, segments)
+def _launch_link_segments(A: Tensor, durations: Tensor, values: Tensor, first: Tensor | None, backwards: bool) -> None:
+    num_sequences, segments, states, channels = values.shape
+    programs = num_sequences * states * channels // BLOCK.value
+    sizes = (num_sequences // A.shape[0], channels, states, segments)
     launch(link_segments, programs, A, durations, values, first, *sizes, int(backwards), **OPTIONS)

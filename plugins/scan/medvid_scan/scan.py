@@ -1,8 +1,12 @@
 """The selective scan of Mamba (Gu and Dao, 2023, algorithm 2), with the semantics of mamba-ssm's ``selective_scan_fn``.
 
-For every batch entry, channel d and state n, with h_0 the initial state (zero unless given):
+It is a state space model (SSM) whose step size delta and matrices B and C depend on the input u. For every batch entry,
+channel d and state n, with h_0 the initial state (zero unless given):
 
     h_t = exp(delta_t A) h_{t-1} + delta_t B_t u_t          y_t = sum_n C_t h_t  (+ D u_t)  (* silu(z_t))
+
+exp(delta_t A) and delta_t B_t are the paper's discretised A and B. In shapes, B is the batch size, D the number of
+channels, L the length and N the state size.
 
 `selective_scan` is for users, `grouped_scan` for layers that run several scans at once. Half-precision inputs are
 computed in float32, also under autocast.
@@ -17,7 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from medvid_scan import scan_op
-from medvid_scan.backends import choose_backend, refuse_tangents
+from medvid_scan.backends import choose_backend, reject_forward_mode
 from medvid_scan.errors import ScanError
 from medvid_scan.scan_op import Scan
 from medvid_scan.scan_torch import chunked_scan
@@ -29,7 +33,7 @@ Recurrence = Callable[[Tensor, Tensor, Tensor, Tensor, Tensor, Tensor], tuple[Te
 def reference_scan(
     u: Tensor, delta: Tensor, A: Tensor, B: Tensor, C: Tensor, initial_state: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """The definition: step by step, gradients by autograd. Shapes as in `Recurrence`."""
+    """The reference implementation: a loop over time, with gradients by autograd. Shapes as in `Recurrence`."""
     per_group = u.shape[1] // B.shape[1]
     B = B.repeat_interleave(per_group, dim=1)  # [B,D,N,L]
     C = C.repeat_interleave(per_group, dim=1)
@@ -62,9 +66,9 @@ def selective_scan(
     Args:
         u: input [B,D,L], L at least 1.
         delta: step sizes [B,D,L], before bias and softplus.
-        A: real transition [D,N], negative where states should decay.
-        B: input weights [B,N,L], or [B,G,N,L] where D/G successive channels share a group.
-        C: output weights, shaped as B.
+        A: the diagonal state matrix [D,N], real, and negative where states should decay.
+        B: the input matrix [B,N,L], or [B,G,N,L] where D/G successive channels share a group.
+        C: the output matrix, shaped as B.
         D: skip weights [D].
         z: gate [B,D,L]; the output is multiplied by silu(z).
         delta_bias: [D], added to delta before softplus.
@@ -82,27 +86,27 @@ def selective_scan(
         ScanError: the backend is unknown, not available, or does not take such tensors.
     """
     B, C = (x[:, None] if x.dim() == 3 else x for x in (B, C))
-    _check(u, delta, A, B, C, D, z, delta_bias, initial_state)
+    _check_inputs(u, delta, A, B, C, D, z, delta_bias, initial_state)
     groups = B.shape[1]
 
-    def by_group(x: Tensor | None, axis: int) -> Any:
+    def split_groups(x: Tensor | None, axis: int) -> Any:
         return None if x is None else torch.unflatten(x, axis, (groups, -1))
 
-    y, last = grouped_scan(
-        by_group(u, 1),
-        by_group(delta, 1),
-        by_group(A, 0),
+    y, last_state = grouped_scan(
+        split_groups(u, 1),
+        split_groups(delta, 1),
+        split_groups(A, 0),
         B,
         C,
-        by_group(D, 0),
-        by_group(z, 1),
-        by_group(delta_bias, 0),
+        split_groups(D, 0),
+        split_groups(z, 1),
+        split_groups(delta_bias, 0),
         delta_softplus,
-        by_group(initial_state, 1),
+        split_groups(initial_state, 1),
         backend=backend,
     )
     y = y.flatten(1, 2)
-    return (y, last.flatten(1, 2)) if return_last_state else y
+    return (y, last_state.flatten(1, 2)) if return_last_state else y
 
 
 def grouped_scan(
@@ -119,7 +123,7 @@ def grouped_scan(
     order: Tensor | None = None,
     backend: str = "auto",
 ) -> tuple[Tensor, Tensor]:
-    """`selective_scan` for G groups of R channels, each of which may visit the positions in an order of its own.
+    """`selective_scan` for G groups of R channels, each of which may scan the positions in a different order.
 
     Args:
         u: [B,G,R,L], of any strides, which y gets too; delta and z may also have any strides.
@@ -143,65 +147,69 @@ def grouped_scan(
         ValueError: a shape or device does not fit (the message names the argument), or an order is not a permutation
             (checked by backend ``cpu`` only). ScanError: as `selective_scan`.
     """
-    _check_groups(Scan(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus))
+    _check_grouped_inputs(Scan(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus))
     dtype = u.dtype
     name = choose_backend(backend, u.device, dtype).name
     if name == "mamba_ssm" and backend == "auto" and initial_state is not None:
         name = "torch"  # the next of `PREFERRED`: mamba-ssm's kernel cannot start from a state
     if name != "reference":
-        refuse_tangents(u, delta, A, B, C, D, z, delta_bias, initial_state)
-    compute = torch.float64 if dtype == torch.float64 else torch.float32
+        reject_forward_mode(u, delta, A, B, C, D, z, delta_bias, initial_state)
+    compute_dtype = torch.float64 if dtype == torch.float64 else torch.float32
 
     def cast(x: Any) -> Any:
-        return None if x is None else x.to(compute)
+        return None if x is None else x.to(compute_dtype)
 
     if name != "triton":  # its kernels read half precision directly
         u, delta, B, C, z = (cast(x) for x in (u, delta, B, C, z))
     A, D, delta_bias, initial_state = (cast(x) for x in (A, D, delta_bias, initial_state))
-    given = Scan(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus)
+    inputs = Scan(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus)
     if name in scan_op.MODULES:
-        tensors = (x for x in given if isinstance(x, Tensor))
-        keep = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
-        y, last, _ = scan_op.scan(*given, name, keep)
+        tensors = (x for x in inputs if isinstance(x, Tensor))
+        saves_states = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
+        y, last_state, _ = scan_op.scan(*inputs, name, saves_states)
     else:
-        run = _by_mamba_ssm if name == "mamba_ssm" else functools.partial(_by_recurrence, RECURRENCES[name])
-        y, last = _in_order(run, given)
-    return y.to(dtype), last
+        run = (
+            _scan_with_mamba_ssm if name == "mamba_ssm" else functools.partial(_scan_with_recurrence, RECURRENCES[name])
+        )
+        y, last_state = _scan_in_order(run, inputs)
+    return y.to(dtype), last_state
 
 
 RECURRENCES: dict[str, Recurrence] = {"reference": reference_scan, "torch": chunked_scan}
 
 
-def _by_recurrence(recurrence: Recurrence, given: Scan) -> tuple[Tensor, Tensor]:
-    """Everything around the recurrence in plain PyTorch."""
-    u, delta, A, B, C, D, z, delta_bias, initial_state, _, softplus = given
+def _scan_with_recurrence(recurrence: Recurrence, inputs: Scan) -> tuple[Tensor, Tensor]:
+    """Run a bare recurrence, adding the delta bias, softplus, skip connection and gate in plain PyTorch."""
+    u, delta, A, B, C, D, z, delta_bias, initial_state, _, softplus = inputs
     if delta_bias is not None:
         delta = delta + delta_bias[..., None]
     if softplus:
         delta = F.softplus(delta)  # PyTorch's default threshold is 20, as required
     if initial_state is None:
         initial_state = u.new_zeros(*u.shape[:3], A.shape[-1])
-    y, last = recurrence(u.flatten(1, 2), delta.flatten(1, 2), A.flatten(0, 1), B, C, initial_state.flatten(1, 2))
-    y, last = y.view(u.shape), last.view(initial_state.shape)
+    y, last_state = recurrence(u.flatten(1, 2), delta.flatten(1, 2), A.flatten(0, 1), B, C, initial_state.flatten(1, 2))
+    y = y.view(u.shape)
+    last_state = last_state.view(initial_state.shape)
     if D is not None:
         y = torch.addcmul(y, u, D[..., None])
-    return (y if z is None else y * F.silu(z)), last
+    return (y if z is None else y * F.silu(z)), last_state
 
 
-def _by_mamba_ssm(given: Scan) -> tuple[Tensor, Tensor]:
+def _scan_with_mamba_ssm(inputs: Scan) -> tuple[Tensor, Tensor]:
     from mamba_ssm.ops.selective_scan_interface import selective_scan_fn
 
-    if given.initial_state is not None:
+    if inputs.initial_state is not None:
         raise ScanError("Scan backend 'mamba_ssm' cannot start from a state. Choose triton or torch.")
-    u, delta, z = (None if x is None else x.flatten(1, 2).contiguous() for x in (given.u, given.delta, given.z))
-    A, D, bias = (None if x is None else x.flatten(0, 1).contiguous() for x in (given.A, given.D, given.delta_bias))
-    B, C = given.B.contiguous(), given.C.contiguous()
-    y, last = selective_scan_fn(u, delta, A, B, C, D, z, bias, given.softplus, return_last_state=True)
-    return y.view(given.u.shape), _NoGradient.apply(last.view(*given.u.shape[:3], -1))
+    u, delta, z = (None if x is None else x.flatten(1, 2).contiguous() for x in (inputs.u, inputs.delta, inputs.z))
+    A, D, bias = (None if x is None else x.flatten(0, 1).contiguous() for x in (inputs.A, inputs.D, inputs.delta_bias))
+    B = inputs.B.contiguous()
+    C = inputs.C.contiguous()
+    y, last_state = selective_scan_fn(u, delta, A, B, C, D, z, bias, inputs.softplus, return_last_state=True)
+    return y.view(inputs.u.shape), _RejectGradient.apply(last_state.view(*inputs.u.shape[:3], -1))
 
 
-class _NoGradient(torch.autograd.Function):
-    """mamba-ssm's backward pass ignores the last state; better no gradient than a wrong one."""
+class _RejectGradient(torch.autograd.Function):
+    """An identity whose backward pass raises: mamba-ssm ignores the last state's gradient, which would be wrong."""
 
     @staticmethod
     def forward(ctx: Any, last: Tensor) -> Tensor:
@@ -212,35 +220,44 @@ class _NoGradient(torch.autograd.Function):
         raise ScanError("Scan backend 'mamba_ssm' gives no gradient through the last state. Choose triton or torch.")
 
 
-def _in_order(run: Callable[[Scan], tuple[Tensor, Tensor]], given: Scan) -> tuple[Tensor, Tensor]:
-    """Rearrange the sequences into visiting order, and the output back: for backends that support only one order."""
-    if given.order is None:
-        return run(given)
-    visited = given.order.long()[None, :, None]  # [1,G,1,L]
+def _scan_in_order(run: Callable[[Scan], tuple[Tensor, Tensor]], inputs: Scan) -> tuple[Tensor, Tensor]:
+    """Permute the sequences into scan order and the output back, for backends that only scan forward."""
+    if inputs.order is None:
+        return run(inputs)
+    positions = inputs.order.long()[None, :, None]  # [1,G,1,L]
 
-    def moved(x: Any) -> Any:
-        return None if x is None else torch.take_along_dim(x, visited, -1)
+    def reorder(x: Any) -> Any:
+        return None if x is None else torch.take_along_dim(x, positions, -1)
 
-    u, delta, B, C, z = (moved(x) for x in (given.u, given.delta, given.B, given.C, given.z))
-    y, last = run(given._replace(u=u, delta=delta, B=B, C=C, z=z, order=None))
-    return torch.take_along_dim(y, visited.argsort(-1), -1), last
+    u, delta, B, C, z = (reorder(x) for x in (inputs.u, inputs.delta, inputs.B, inputs.C, inputs.z))
+    y, last_state = run(inputs._replace(u=u, delta=delta, B=B, C=C, z=z, order=None))
+    return torch.take_along_dim(y, positions.argsort(-1), -1), last_state
 
 
-def _check_groups(given: Scan) -> None:
-    """Refuse inputs that do not fit together: kernels rely on the sizes of u and A alone."""
-    batch, groups, channels, length = given.u.shape
-    states = given.A.shape[-1]
-    sequence, weights, state = given.u.shape, (batch, groups, states, length), (batch, groups, channels, states)
-    own, rates = (groups, channels), (groups, channels, states)
-    shapes = (sequence, sequence, rates, weights, weights, own, sequence, own, state, (groups, length))
-    if given.order is not None and tuple(given.order.shape) != (groups, length):
+def _check_grouped_inputs(inputs: Scan) -> None:
+    """Reject inconsistent inputs, since the kernels take all sizes from u and A."""
+    batch, groups, channels, length = inputs.u.shape
+    states = inputs.A.shape[-1]
+    shapes = {
+        "u": inputs.u.shape,
+        "delta": inputs.u.shape,
+        "A": (groups, channels, states),
+        "B": (batch, groups, states, length),
+        "C": (batch, groups, states, length),
+        "D": (groups, channels),
+        "z": inputs.u.shape,
+        "delta_bias": (groups, channels),
+        "initial_state": (batch, groups, channels, states),
+        "order": (groups, length),
+    }
+    if inputs.order is not None and tuple(inputs.order.shape) != (groups, length):
         raise ValueError(f"order must hold a permutation of 0 … {length - 1} for each of {groups} groups, as int32.")
-    for name, x, shape in zip(Scan._fields[:-1], given[:-1], shapes, strict=True):
-        _require(name, x, shape, given.u.device)
+    for name, x in zip(Scan._fields[:-1], inputs[:-1], strict=True):
+        _check_tensor(name, x, shapes[name], inputs.u.device)
 
 
-def _require(name: str, x: Tensor | None, shape: tuple[int, ...], device: torch.device) -> None:
-    """Refuse a tensor of another shape or on another device; None passes."""
+def _check_tensor(name: str, x: Tensor | None, shape: tuple[int, ...], device: torch.device) -> None:
+    """Reject a tensor of another shape or on another device; None passes."""
     if x is None:
         return
     if tuple(x.shape) != tuple(shape):
@@ -249,7 +266,7 @@ def _require(name: str, x: Tensor | None, shape: tuple[int, ...], device: torch.
         raise ValueError(f"{name} must be on {device}, as u is; got {x.device}.")
 
 
-def _check(
+def _check_inputs(
     u: Tensor,
     delta: Tensor,
     A: Tensor,
@@ -260,7 +277,7 @@ def _check(
     delta_bias: Tensor | None,
     initial_state: Tensor | None,
 ) -> None:
-    """Refuse inputs that do not fit together; B and C already have their group axis."""
+    """Reject inconsistent inputs of `selective_scan`; B and C already have their group axis."""
     if u.dim() != 3 or u.shape[-1] < 1:
         raise ValueError(f"u must have shape [B,D,L] with L at least 1; got {tuple(u.shape)}.")
     batch, channels, length = u.shape
@@ -271,7 +288,7 @@ def _check(
         raise ValueError(f"A must have shape [D,N] with N at least 1; got {tuple(A.shape)}.")
     if B.dim() != 4 or B.shape[1] < 1 or channels % B.shape[1] != 0:
         raise ValueError(f"B must be [B,N,L], or [B,G,N,L] with G dividing D = {channels}; got {tuple(B.shape)}.")
-    wanted: list[tuple[str, Tensor | None, tuple[int, ...]]] = [
+    expected_shapes: list[tuple[str, Tensor | None, tuple[int, ...]]] = [
         ("u", u, (batch, channels, length)),
         ("delta", delta, (batch, channels, length)),
         ("A", A, (channels, states)),
@@ -282,7 +299,7 @@ def _check(
         ("delta_bias", delta_bias, (channels,)),
         ("initial_state", initial_state, (batch, channels, states)),
     ]
-    for name, tensor, shape in wanted:
+    for name, tensor, shape in expected_shapes:
         if tensor is not None and not tensor.is_floating_point():
             raise ValueError(f"{name} must be real, of a floating type; got {tensor.dtype}.")
-        _require(name, tensor, shape, u.device)
+        _check_tensor(name, tensor, shape, u.device)

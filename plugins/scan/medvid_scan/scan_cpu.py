@@ -1,9 +1,9 @@
-"""Backend ``cpu`` of the selective scan: float32 kernels for Numba, forward and backward written out.
+"""Backend ``cpu`` of the selective scan: float32 Numba kernels, with a hand-written backward pass.
 
-The 16 numbers of a vector are 16 channels, so the sum over the states needs no exchange between lanes, and B_t and C_t
-are the same for all lanes. One task scans 16 channels of one group and batch entry from beginning to end, `CHUNK`
-positions at a time: gather them as `order` says, scan, write the results back. Only the states entering each chunk are
-kept; the backward pass takes the chunks in reverse, recomputes the states of each, and walks through it backwards:
+The 16 lanes of a SIMD vector are 16 channels, so the sum over the states needs no exchange between lanes, and B_t and
+C_t are the same for all lanes. One task scans 16 channels of one group and batch entry from beginning to end, `CHUNK`
+positions at a time: it gathers them in scan order, scans, and scatters the results back. Only the states entering each
+chunk are saved. The backward pass takes the chunks in reverse, recomputes their states, and applies:
 
     g_t = C_t dy_t + e_{t+1}         e_t = exp(delta_t A) g_t, what flows on to h_{t-1}
     dx_t = sum_n g_t B_t             with x_t = delta_t u_t
@@ -12,6 +12,10 @@ kept; the backward pass takes the chunks in reverse, recomputes the states of ea
 
 dB and dC are summed over the channels of a task, and then over tasks, always in the same order: results are
 bit-identical from run to run and for any number of threads.
+
+Kernel arguments of type ``int`` that are named after a tensor are its address; 0 means absent. Addresses are in bytes,
+hence the factor 4 for float32, whereas offsets given to `load` and `store` are in elements. A *tile* is a block of
+scratch memory with one vector for each step or state, and ``dt`` is delta after bias and softplus.
 """
 
 import numpy as np
@@ -20,6 +24,7 @@ from torch import Tensor
 from medvid_scan.lanes import (
     LN_2,
     LOG2_E,
+    allocate_scratch,
     exp2,
     fma,
     get,
@@ -27,8 +32,7 @@ from medvid_scan.lanes import (
     kernel,
     load,
     put,
-    scratch,
-    share,
+    run_in_parallel,
     sigmoid,
     softplus,
     splat,
@@ -36,96 +40,112 @@ from medvid_scan.lanes import (
     totals,
 )
 from medvid_scan.scan_op import CHUNK, LANES, Gradients, Scan
-from medvid_scan.tiles import Strided, address, columns, gather, require_order, scatter, strided, visit
+from medvid_scan.tiles import (
+    StridedTensor,
+    columns,
+    describe_strides,
+    gather,
+    get_address,
+    require_order,
+    scatter,
+    visit,
+)
 
-ZERO, ONE, LN_2_SINGLE = np.float32(0), np.float32(1), np.float32(LN_2)
-WIDE = CHUNK * LANES
-"""Elements of one sequence in a task's chunk."""
+ZERO = np.float32(0)
+ONE = np.float32(1)
+LN_2_SINGLE = np.float32(LN_2)
+TILE_SIZE = CHUNK * LANES
+"""The number of elements in a tile that holds one chunk of a sequence."""
 
 
-def forward(given: Scan, y: Tensor, last: Tensor, states: Tensor) -> None:
+def forward(inputs: Scan, y: Tensor, last: Tensor, states: Tensor) -> None:
     """Fill y, last and, unless it is empty, states; see `scan_op.scan`."""
-    require_order(given.order, given.u.shape[1], given.u.shape[3])
-    problem = _Problem(given)
-    outputs = (strided(y), address(last), address(states) if states.numel() else 0)
+    require_order(inputs.order, inputs.u.shape[1], inputs.u.shape[3])
+    kernel_inputs = _KernelInputs(inputs)
+    outputs = (describe_strides(y), get_address(last), get_address(states) if states.numel() else 0)
 
     def run(first: int, end: int) -> None:
-        memory = scratch(problem.states * 2 * LANES + 3 * WIDE + 3 * LANES + CHUNK)
-        _forward(first, end, *problem.arguments, *outputs, address(memory))
+        memory = allocate_scratch(kernel_inputs.states * 2 * LANES + 3 * TILE_SIZE + 3 * LANES + CHUNK)
+        _forward(first, end, *kernel_inputs.arguments, *outputs, get_address(memory))
 
-    share(run, problem.tiles, problem.work)
+    run_in_parallel(run, kernel_inputs.tiles, kernel_inputs.work)
 
 
-def backward(grad_y: Tensor, grad_last: Tensor | None, states: Tensor, given: Scan, grads: Gradients) -> None:
+def backward(grad_y: Tensor, grad_last: Tensor | None, states: Tensor, inputs: Scan, grads: Gradients) -> None:
     """Fill the gradients; see `scan_op.scan_backward`."""
-    problem = _Problem(given)
-    batch, groups, channels, length = given.u.shape
-    count = problem.states
-    # sums of tasks that share a group, kept apart for each task: together at most about the size of u
-    wide = -(-count // LANES) * LANES
-    blocks = max(1, min(-(-channels // LANES), channels // (2 * wide)))
-    shared = scratch(2, batch, groups, blocks, length, wide)
-    own = scratch(batch, groups, channels, count + 2)  # dA, dD, ddelta_bias of each batch entry
-    start = scratch(batch, groups, channels, count)
+    kernel_inputs = _KernelInputs(inputs)
+    batch, groups, channels, length = inputs.u.shape
+    d_state = kernel_inputs.states
+    # Each task of a group has separate partial sums of dB and dC; together they are at most about the size of u.
+    padded_states = -(-d_state // LANES) * LANES
+    blocks = max(1, min(-(-channels // LANES), channels // (2 * padded_states)))
+    bc_grads = allocate_scratch(2, batch, groups, blocks, length, padded_states)
+    parameter_grads = allocate_scratch(batch, groups, channels, d_state + 2)  # dA, dD, ddelta_bias of each batch entry
+    initial_state_grad = allocate_scratch(batch, groups, channels, d_state)
     last = None if grad_last is None else grad_last.contiguous()
-    incoming = (strided(grad_y), address(last), address(states))
-    outgoing = (strided(grads.u), strided(grads.delta), strided(None if given.z is None else grads.z))
-    sums = (address(shared), address(own), address(start))
+    incoming = (describe_strides(grad_y), get_address(last), get_address(states))
+    outgoing = (
+        describe_strides(grads.u),
+        describe_strides(grads.delta),
+        describe_strides(None if inputs.z is None else grads.z),
+    )
+    sums = (get_address(bc_grads), get_address(parameter_grads), get_address(initial_state_grad))
 
     def run(first: int, end: int) -> None:
-        size = count * LANES * (5 + 2 * CHUNK) + 7 * WIDE + 2 * LANES + CHUNK + 2 * wide * LANES
-        memory = scratch(size)
-        _backward(first, end, blocks, *problem.arguments, *incoming, *outgoing, *sums, address(memory))
+        size = d_state * LANES * (5 + 2 * CHUNK) + 7 * TILE_SIZE + 2 * LANES + CHUNK + 2 * padded_states * LANES
+        memory = allocate_scratch(size)
+        _backward(first, end, blocks, *kernel_inputs.arguments, *incoming, *outgoing, *sums, get_address(memory))
 
-    share(run, batch * groups * blocks, 3 * problem.work)
-    for grad, parts in ((grads.B, shared[0]), (grads.C, shared[1])):
-        grad.copy_(parts.sum(2)[..., :count].transpose(-1, -2))
-    summed = own.sum(0)
-    grads.A.copy_(summed[..., :count])
-    for grad, column in ((grads.D, count), (grads.delta_bias, count + 1)):
+    run_in_parallel(run, batch * groups * blocks, 3 * kernel_inputs.work)
+    for grad, partial_sums in ((grads.B, bc_grads[0]), (grads.C, bc_grads[1])):
+        grad.copy_(partial_sums.sum(2)[..., :d_state].transpose(-1, -2))
+    summed = parameter_grads.sum(0)
+    grads.A.copy_(summed[..., :d_state])
+    for grad, column in ((grads.D, d_state), (grads.delta_bias, d_state + 1)):
         if grad.numel():
             grad.copy_(summed[..., column])
     if grads.initial_state.numel():
-        grads.initial_state.copy_(start)
+        grads.initial_state.copy_(initial_state_grad)
 
 
-class _Problem:
-    """The inputs as the kernels take them. Keeps the tensors alive whose addresses it hands out."""
+class _KernelInputs:
+    """The inputs as kernel arguments. It keeps alive the tensors whose addresses it passes."""
 
-    def __init__(self, given: Scan) -> None:
-        batch, groups, channels, length = given.u.shape
-        self.states = given.A.shape[-1]
+    def __init__(self, inputs: Scan) -> None:
+        batch, groups, channels, length = inputs.u.shape
+        self.states = inputs.A.shape[-1]
         self.tiles = batch * groups * -(-channels // LANES)
         self.work = self.tiles * length * self.states
-        B, C = (x if x.stride(2) == 1 else x.transpose(2, 3).contiguous().transpose(2, 3) for x in (given.B, given.C))
+        B, C = (x if x.stride(2) == 1 else x.transpose(2, 3).contiguous().transpose(2, 3) for x in (inputs.B, inputs.C))
         # exp(delta A) = 2^(delta A log2 e)
-        A = (given.A.double() * LOG2_E).float().contiguous()
+        A = (inputs.A.double() * LOG2_E).float().contiguous()
         D, delta_bias, initial_state, order = (
-            None if x is None else x.contiguous() for x in (given.D, given.delta_bias, given.initial_state, given.order)
+            None if x is None else x.contiguous()
+            for x in (inputs.D, inputs.delta_bias, inputs.initial_state, inputs.order)
         )
-        self._kept = (given, A, B, C, D, delta_bias, initial_state, order)
+        self._keep_alive = (inputs, A, B, C, D, delta_bias, initial_state, order)
         self.arguments = (
             (batch, groups, channels, length, self.states),
-            strided(given.u),
-            strided(given.delta),
-            address(A),
-            strided(B),
-            strided(C),
-            address(D),
-            strided(given.z),
-            address(delta_bias),
-            address(initial_state),
-            address(order),
-            int(given.softplus),
+            describe_strides(inputs.u),
+            describe_strides(inputs.delta),
+            get_address(A),
+            describe_strides(B),
+            describe_strides(C),
+            get_address(D),
+            describe_strides(inputs.z),
+            get_address(delta_bias),
+            get_address(initial_state),
+            get_address(order),
+            int(inputs.softplus),
         )
 
 
 @kernel
 def _steps(delta: int, bias: int, softplus_on: int, steps: int, out: int) -> None:
-    """delta, gathered, with bias and softplus."""
-    extra = load(bias, 0)
+    """Write the step sizes dt: the gathered tile of delta, plus its bias, through softplus if that is on."""
+    bias_vector = load(bias, 0)
     for s in range(steps):
-        value = load(delta, s * LANES) + extra
+        value = load(delta, s * LANES) + bias_vector
         store(out, s * LANES, softplus(value) if softplus_on else value)
 
 
@@ -134,165 +154,177 @@ def _forward(
     first: int,
     end: int,
     sizes: tuple[int, int, int, int, int],
-    u: Strided,
-    delta: Strided,
+    u: StridedTensor,
+    delta: StridedTensor,
     A: int,
-    B: Strided,
-    C: Strided,
+    B: StridedTensor,
+    C: StridedTensor,
     D: int,
-    z: Strided,
+    z: StridedTensor,
     delta_bias: int,
     initial_state: int,
     order: int,
     softplus_on: int,
-    y: Strided,
+    y: StridedTensor,
     last: int,
     states: int,
     scratch: int,
 ) -> None:
-    _, groups, channels, length, count = sizes
+    """Run the scan for the tasks from `first` to `end` (exclusive)."""
+    _, groups, channels, length, d_state = sizes
     tiles = -(-channels // LANES)
     chunks = -(-length // CHUNK)
-    a, h = scratch, scratch + 4 * count * LANES
-    x = h + 4 * count * LANES
-    d, out, bias, skip = x + 4 * WIDE, x + 8 * WIDE, x + 12 * WIDE, x + 12 * WIDE + 4 * LANES
+    # Divide the scratch memory into tiles. `input_tile` holds delta, u and z in turn.
+    A_tile, h = scratch, scratch + 4 * d_state * LANES
+    input_tile = h + 4 * d_state * LANES
+    dt_tile, out, bias, skip = (
+        input_tile + 4 * TILE_SIZE,
+        input_tile + 8 * TILE_SIZE,
+        input_tile + 12 * TILE_SIZE,
+        input_tile + 12 * TILE_SIZE + 4 * LANES,
+    )
     positions = skip + 4 * LANES
     for task in range(first, end):
         batch, group, tile = task // (groups * tiles), task // tiles % groups, task % tiles
         channel = tile * LANES
-        real = min(LANES, channels - channel)
+        num_valid = min(LANES, channels - channel)
         row = group * channels + channel
-        columns(A, row, real, count, a)
-        columns(initial_state, batch * groups * channels + row, real, count, h)
-        columns(delta_bias, row, real, 1, bias)
-        columns(D, row, real, 1, skip)
+        columns(A, row, num_valid, d_state, A_tile)
+        columns(initial_state, batch * groups * channels + row, num_valid, d_state, h)
+        columns(delta_bias, row, num_valid, 1, bias)
+        columns(D, row, num_valid, 1, skip)
         B_start = B.address + 4 * (batch * B.batch + group * B.group)
         C_start = C.address + 4 * (batch * C.batch + group * C.group)
         for chunk in range(chunks):
             steps = min(CHUNK, length - chunk * CHUNK)
             if states:
-                kept = states + 4 * (((batch * groups + group) * chunks + chunk) * count * tiles + tile) * LANES
-                for n in range(count):
-                    store(kept, n * tiles * LANES, load(h, n * LANES))
+                checkpoint = states + 4 * (((batch * groups + group) * chunks + chunk) * d_state * tiles + tile) * LANES
+                for n in range(d_state):
+                    store(checkpoint, n * tiles * LANES, load(h, n * LANES))
             visit(order, group, length, chunk * CHUNK, steps, positions)
-            gather(delta, batch, group, channel, real, order, positions, steps, x)
-            _steps(x, bias, softplus_on, steps, d)
-            gather(u, batch, group, channel, real, order, positions, steps, x)
+            gather(delta, batch, group, channel, num_valid, order, positions, steps, input_tile)
+            _steps(input_tile, bias, softplus_on, steps, dt_tile)
+            gather(u, batch, group, channel, num_valid, order, positions, steps, input_tile)
             for s in range(steps):
-                at = get_int(positions, s)
-                B_t, C_t = B_start + 4 * at * B.time, C_start + 4 * at * C.time
-                step, value = load(d, s * LANES), load(x, s * LANES)
-                drive = step * value
-                result = load(skip, 0) * value
-                for n in range(count):
-                    state = fma(exp2(step * load(a, n * LANES)), load(h, n * LANES), drive * splat(get(B_t, n)))
+                position = get_int(positions, s)
+                B_t, C_t = B_start + 4 * position * B.time, C_start + 4 * position * C.time
+                dt, u_t = load(dt_tile, s * LANES), load(input_tile, s * LANES)
+                dt_u = dt * u_t
+                result = load(skip, 0) * u_t
+                for n in range(d_state):
+                    state = fma(exp2(dt * load(A_tile, n * LANES)), load(h, n * LANES), dt_u * splat(get(B_t, n)))
                     store(h, n * LANES, state)
                     result = fma(state, splat(get(C_t, n)), result)
                 store(out, s * LANES, result)
             if z.address:
-                gather(z, batch, group, channel, real, order, positions, steps, x)
+                gather(z, batch, group, channel, num_valid, order, positions, steps, input_tile)
                 for s in range(steps):
-                    gate = load(x, s * LANES)
+                    gate = load(input_tile, s * LANES)
                     store(out, s * LANES, load(out, s * LANES) * gate * sigmoid(gate))
-            scatter(y, batch, group, channel, real, order, positions, steps, out)
-        for n in range(count):
-            for j in range(real):
-                put(last, (batch * groups * channels + row + j) * count + n, get(h, n * LANES + j))
+            scatter(y, batch, group, channel, num_valid, order, positions, steps, out)
+        for n in range(d_state):
+            for j in range(num_valid):
+                put(last, (batch * groups * channels + row + j) * d_state + n, get(h, n * LANES + j))
 
 
 @kernel
 def _replay(
     steps: int,
-    count: int,
-    a: int,
+    d_state: int,
+    A_tile: int,
     B: int,
     B_time: int,
     C: int,
     C_time: int,
     positions: int,
-    d: int,
-    x: int,
+    dt_tile: int,
+    u_tile: int,
     skip: int,
     decays: int,
-    hs: int,
+    h_history: int,
     out: int,
 ) -> None:
-    """Scan one chunk again from the state in hs[0]: decays [CHUNK,N,16], states hs [CHUNK+1,N,16], ungated out."""
-    size = 4 * count * LANES
+    """Recompute a chunk from `h_history[0]`: `decays` [CHUNK,N,16], `h_history` [CHUNK+1,N,16], and ungated `out`."""
+    state_bytes = 4 * d_state * LANES
     for s in range(steps):
-        at = get_int(positions, s)
-        step, value = load(d, s * LANES), load(x, s * LANES)
-        drive = step * value
-        result = load(skip, 0) * value
-        for n in range(count):
-            decay = exp2(step * load(a, n * LANES))
-            store(decays + s * size, n * LANES, decay)
-            state = fma(decay, load(hs + s * size, n * LANES), drive * splat(get(B, at * B_time + n)))
-            store(hs + (s + 1) * size, n * LANES, state)
-            result = fma(state, splat(get(C, at * C_time + n)), result)
+        position = get_int(positions, s)
+        dt, u_t = load(dt_tile, s * LANES), load(u_tile, s * LANES)
+        dt_u = dt * u_t
+        result = load(skip, 0) * u_t
+        for n in range(d_state):
+            decay = exp2(dt * load(A_tile, n * LANES))
+            store(decays + s * state_bytes, n * LANES, decay)
+            state = fma(
+                decay, load(h_history + s * state_bytes, n * LANES), dt_u * splat(get(B, position * B_time + n))
+            )
+            store(h_history + (s + 1) * state_bytes, n * LANES, state)
+            result = fma(state, splat(get(C, position * C_time + n)), result)
         store(out, s * LANES, result)
 
 
 @kernel
 def _walk_back(
     steps: int,
-    count: int,
-    a: int,
+    d_state: int,
+    A_tile: int,
     B: int,
     B_time: int,
     C: int,
     C_time: int,
     positions: int,
-    d: int,
-    x: int,
+    dt_tile: int,
+    u_tile: int,
     skip: int,
     decays: int,
-    hs: int,
+    h_history: int,
     dy: int,
     adjoint: int,
-    da: int,
+    dA: int,
     dB: int,
     dC: int,
-    add: int,
+    accumulate: int,
     products: int,
     du: int,
-    dd: int,
+    ddt_tile: int,
 ) -> None:
-    """Gradients of one chunk, by the module's formulas.
+    """Compute the gradients of one chunk, by the formulas in the module's docstring.
 
     `adjoint` [N,16] is e of the step after the chunk on entry, and of its first step on return.
 
-    dB and dC are rows [L,wide], with N rounded up to whole vectors as wide, as is `products` [2,wide,16]; with `add`,
-    results are added to the contents of dB and dC.
+    dB and dC are [L,padded_states], with N rounded up to whole vectors, and `products` is [2,padded_states,16]. With
+    `accumulate`, results are added to the contents of dB and dC.
     """
-    size = 4 * count * LANES
-    wide = -(-count // LANES) * LANES
-    for n in range(count, wide):
+    state_bytes = 4 * d_state * LANES
+    padded_states = -(-d_state // LANES) * LANES
+    for n in range(d_state, padded_states):
         store(products, n * LANES, splat(ZERO))
-        store(products, (wide + n) * LANES, splat(ZERO))
+        store(products, (padded_states + n) * LANES, splat(ZERO))
     for s in range(steps - 1, -1, -1):
-        at = get_int(positions, s)
-        step, value, grad = load(d, s * LANES), load(x, s * LANES), load(dy, s * LANES)
-        drive = step * value
-        dx, dstep = splat(ZERO), splat(ZERO)
-        for n in range(count):
-            g = fma(grad, splat(get(C, at * C_time + n)), load(adjoint, n * LANES))
-            store(products, n * LANES, g * drive)
-            store(products, (wide + n) * LANES, grad * load(hs + (s + 1) * size, n * LANES))
-            dx = fma(g, splat(get(B, at * B_time + n)), dx)
-            e = g * load(decays + s * size, n * LANES)
+        position = get_int(positions, s)
+        dt, u_t, grad = load(dt_tile, s * LANES), load(u_tile, s * LANES), load(dy, s * LANES)
+        dt_u = dt * u_t
+        dx, ddt = splat(ZERO), splat(ZERO)
+        for n in range(d_state):
+            g = fma(grad, splat(get(C, position * C_time + n)), load(adjoint, n * LANES))
+            store(products, n * LANES, g * dt_u)
+            store(products, (padded_states + n) * LANES, grad * load(h_history + (s + 1) * state_bytes, n * LANES))
+            dx = fma(g, splat(get(B, position * B_time + n)), dx)
+            e = g * load(decays + s * state_bytes, n * LANES)
             store(adjoint, n * LANES, e)
-            weight = e * load(hs + s * size, n * LANES)
-            store(da, n * LANES, fma(weight, step, load(da, n * LANES)))
-            dstep = fma(weight, load(a, n * LANES), dstep)
-        for n in range(0, wide, LANES):
-            dB_n, dC_n = totals(products + 4 * n * LANES), totals(products + 4 * (wide + n) * LANES)
-            if add:
-                dB_n, dC_n = dB_n + load(dB, at * wide + n), dC_n + load(dC, at * wide + n)
-            store(dB, at * wide + n, dB_n)
-            store(dC, at * wide + n, dC_n)
-        store(du, s * LANES, fma(dx, step, load(skip, 0) * grad))
-        store(dd, s * LANES, fma(dx, value, dstep * splat(LN_2_SINGLE)))  # a is A log2 e
+            grad_exponent = e * load(h_history + s * state_bytes, n * LANES)
+            store(dA, n * LANES, fma(grad_exponent, dt, load(dA, n * LANES)))
+            ddt = fma(grad_exponent, load(A_tile, n * LANES), ddt)
+        for n in range(0, padded_states, LANES):
+            dB_n, dC_n = totals(products + 4 * n * LANES), totals(products + 4 * (padded_states + n) * LANES)
+            if accumulate:
+                dB_n, dC_n = (
+                    dB_n + load(dB, position * padded_states + n),
+                    dC_n + load(dC, position * padded_states + n),
+                )
+            store(dB, position * padded_states + n, dB_n)
+            store(dC, position * padded_states + n, dC_n)
+        store(du, s * LANES, fma(dx, dt, load(skip, 0) * grad))
+        store(ddt_tile, s * LANES, fma(dx, u_t, ddt * splat(LN_2_SINGLE)))  # A_tile is A log2 e
 
 
 @kernel
@@ -301,105 +333,124 @@ def _backward(
     end: int,
     blocks: int,
     sizes: tuple[int, int, int, int, int],
-    u: Strided,
-    delta: Strided,
+    u: StridedTensor,
+    delta: StridedTensor,
     A: int,
-    B: Strided,
-    C: Strided,
+    B: StridedTensor,
+    C: StridedTensor,
     D: int,
-    z: Strided,
+    z: StridedTensor,
     delta_bias: int,
     initial_state: int,
     order: int,
     softplus_on: int,
-    grad_y: Strided,
+    grad_y: StridedTensor,
     grad_last: int,
     states: int,
-    du: Strided,
-    ddelta: Strided,
-    dz: Strided,
-    shared: int,
-    own: int,
-    start: int,
+    du: StridedTensor,
+    ddelta: StridedTensor,
+    dz: StridedTensor,
+    bc_grads: int,
+    parameter_grads: int,
+    initial_state_grad: int,
     scratch: int,
 ) -> None:
-    batches, groups, channels, length, count = sizes
+    """Compute the gradients for a range of tasks. A task is one of the `blocks` of channel tiles of a group."""
+    batches, groups, channels, length, d_state = sizes
     tiles = -(-channels // LANES)
     chunks = -(-length // CHUNK)
-    size = 4 * count * LANES
-    a, da, da_chunk, adjoint = scratch, scratch + size, scratch + 2 * size, scratch + 3 * size
-    decays, hs = scratch + 4 * size, scratch + (4 + CHUNK) * size
-    x = hs + (CHUNK + 1) * size
-    raw, d, dy = x + 4 * WIDE, x + 8 * WIDE, x + 12 * WIDE
-    gate, out, dd = x + 16 * WIDE, x + 20 * WIDE, x + 24 * WIDE
-    wide = -(-count // LANES) * LANES
-    bias, skip = x + 28 * WIDE, x + 28 * WIDE + 4 * LANES
+    # Divide the scratch memory into tiles.
+    state_bytes = 4 * d_state * LANES
+    A_tile, dA, dA_chunk, adjoint = scratch, scratch + state_bytes, scratch + 2 * state_bytes, scratch + 3 * state_bytes
+    decays, h_history = scratch + 4 * state_bytes, scratch + (4 + CHUNK) * state_bytes
+    u_tile = h_history + (CHUNK + 1) * state_bytes
+    delta_tile, dt_tile, dy = u_tile + 4 * TILE_SIZE, u_tile + 8 * TILE_SIZE, u_tile + 12 * TILE_SIZE
+    gate, out, ddt_tile = u_tile + 16 * TILE_SIZE, u_tile + 20 * TILE_SIZE, u_tile + 24 * TILE_SIZE
+    padded_states = -(-d_state // LANES) * LANES
+    bias, skip = u_tile + 28 * TILE_SIZE, u_tile + 28 * TILE_SIZE + 4 * LANES
     products = skip + 4 * LANES
-    positions = products + 8 * wide * LANES
+    positions = products + 8 * padded_states * LANES
     for task in range(first, end):
         batch, group, block = task // (groups * blocks), task // blocks % groups, task % blocks
         B_start = B.address + 4 * (batch * B.batch + group * B.group)
         C_start = C.address + 4 * (batch * C.batch + group * C.group)
-        dB = shared + 4 * task * length * wide
-        dC = dB + 4 * batches * groups * blocks * length * wide
+        dB = bc_grads + 4 * task * length * padded_states
+        dC = dB + 4 * batches * groups * blocks * length * padded_states
         first_tile = tiles * block // blocks
         for tile in range(first_tile, tiles * (block + 1) // blocks):
             channel = tile * LANES
-            real = min(LANES, channels - channel)
+            num_valid = min(LANES, channels - channel)
             row = group * channels + channel
             batch_row = batch * groups * channels + row
-            columns(A, row, real, count, a)
-            columns(D, row, real, 1, skip)
-            columns(delta_bias, row, real, 1, bias)
-            columns(grad_last, batch_row, real, count, adjoint)
-            columns(0, 0, 0, count, da)
+            columns(A, row, num_valid, d_state, A_tile)
+            columns(D, row, num_valid, 1, skip)
+            columns(delta_bias, row, num_valid, 1, bias)
+            columns(grad_last, batch_row, num_valid, d_state, adjoint)
+            columns(0, 0, 0, d_state, dA)
             dbias, dskip = splat(ZERO), splat(ZERO)
             for chunk in range(chunks - 1, -1, -1):
-                # sum over time chunk by chunk: adding numbers one by one would lose digits
-                columns(0, 0, 0, count, da_chunk)
+                # Sum over time chunk by chunk, which loses less precision than one running sum.
+                columns(0, 0, 0, d_state, dA_chunk)
                 dbias_chunk, dskip_chunk = splat(ZERO), splat(ZERO)
                 steps = min(CHUNK, length - chunk * CHUNK)
-                kept = states + 4 * (((batch * groups + group) * chunks + chunk) * count * tiles + tile) * LANES
-                for n in range(count):
-                    store(hs, n * LANES, load(kept, n * tiles * LANES))
+                checkpoint = states + 4 * (((batch * groups + group) * chunks + chunk) * d_state * tiles + tile) * LANES
+                for n in range(d_state):
+                    store(h_history, n * LANES, load(checkpoint, n * tiles * LANES))
                 visit(order, group, length, chunk * CHUNK, steps, positions)
-                gather(u, batch, group, channel, real, order, positions, steps, x)
-                gather(delta, batch, group, channel, real, order, positions, steps, raw)
-                gather(grad_y, batch, group, channel, real, order, positions, steps, dy)
-                _steps(raw, bias, softplus_on, steps, d)
-                _replay(steps, count, a, B_start, B.time, C_start, C.time, positions, d, x, skip, decays, hs, out)
+                gather(u, batch, group, channel, num_valid, order, positions, steps, u_tile)
+                gather(delta, batch, group, channel, num_valid, order, positions, steps, delta_tile)
+                gather(grad_y, batch, group, channel, num_valid, order, positions, steps, dy)
+                _steps(delta_tile, bias, softplus_on, steps, dt_tile)
+                _replay(
+                    steps,
+                    d_state,
+                    A_tile,
+                    B_start,
+                    B.time,
+                    C_start,
+                    C.time,
+                    positions,
+                    dt_tile,
+                    u_tile,
+                    skip,
+                    decays,
+                    h_history,
+                    out,
+                )
                 if z.address:
-                    gather(z, batch, group, channel, real, order, positions, steps, gate)
+                    gather(z, batch, group, channel, num_valid, order, positions, steps, gate)
                     for s in range(steps):
-                        value, grad = load(gate, s * LANES), load(dy, s * LANES)
-                        slope = sigmoid(value)
-                        silu = value * slope
+                        z_t, grad = load(gate, s * LANES), load(dy, s * LANES)
+                        sigmoid_z = sigmoid(z_t)
+                        silu = z_t * sigmoid_z
                         store(dy, s * LANES, grad * silu)
                         # silu' = sigmoid + silu (1 - sigmoid)
-                        store(gate, s * LANES, grad * load(out, s * LANES) * fma(silu, splat(ONE) - slope, slope))
-                    scatter(dz, batch, group, channel, real, order, positions, steps, gate)
+                        store(
+                            gate, s * LANES, grad * load(out, s * LANES) * fma(silu, splat(ONE) - sigmoid_z, sigmoid_z)
+                        )
+                    scatter(dz, batch, group, channel, num_valid, order, positions, steps, gate)
                 for s in range(steps):
-                    dskip_chunk = fma(load(dy, s * LANES), load(x, s * LANES), dskip_chunk)
+                    dskip_chunk = fma(load(dy, s * LANES), load(u_tile, s * LANES), dskip_chunk)
                 _walk_back(
-                    steps, count, a, B_start, B.time, C_start, C.time, positions, d, x, skip, decays, hs, dy, adjoint,
-                    da_chunk, dB, dC, tile - first_tile, products, out, dd,
+                    steps, d_state, A_tile, B_start, B.time, C_start, C.time, positions, dt_tile, u_tile, skip,
+                    decays, h_history, dy, adjoint, dA_chunk, dB, dC, tile - first_tile, products, out, ddt_tile,
                 )  # fmt: skip
                 for s in range(steps):
-                    grad = load(dd, s * LANES)
+                    grad = load(ddt_tile, s * LANES)
                     if softplus_on:
-                        grad = grad * sigmoid(load(raw, s * LANES) + load(bias, 0))
-                        store(dd, s * LANES, grad)
+                        grad = grad * sigmoid(load(delta_tile, s * LANES) + load(bias, 0))
+                        store(ddt_tile, s * LANES, grad)
                     dbias_chunk = dbias_chunk + grad
-                for n in range(count):
-                    store(da, n * LANES, load(da, n * LANES) + load(da_chunk, n * LANES))
+                for n in range(d_state):
+                    store(dA, n * LANES, load(dA, n * LANES) + load(dA_chunk, n * LANES))
                 dbias, dskip = dbias + dbias_chunk, dskip + dskip_chunk
-                scatter(du, batch, group, channel, real, order, positions, steps, out)
-                scatter(ddelta, batch, group, channel, real, order, positions, steps, dd)
+                scatter(du, batch, group, channel, num_valid, order, positions, steps, out)
+                scatter(ddelta, batch, group, channel, num_valid, order, positions, steps, ddt_tile)
             store(skip, 0, dskip)
             store(bias, 0, dbias)
-            for j in range(real):
-                for n in range(count):
-                    put(own, (batch_row + j) * (count + 2) + n, get(da, n * LANES + j))
-                    put(start, (batch_row + j) * count + n, get(adjoint, n * LANES + j))
-                put(own, (batch_row + j) * (count + 2) + count, get(skip, j))
-                put(own, (batch_row + j) * (count + 2) + count + 1, get(bias, j))
+            for j in range(num_valid):
+                for n in range(d_state):
+                    put(parameter_grads, (batch_row + j) * (d_state + 2) + n, get(dA, n * LANES + j))
+                    put(initial_state_grad, (batch_row + j) * d_state + n, get(adjoint, n * LANES + j))
+                put(parameter_grads, (batch_row + j) * (d_state + 2) + d_state, get(skip, j))
+                put(parameter_grads, (batch_row + j) * (d_state + 2) + d_state + 1, get(bias, j))

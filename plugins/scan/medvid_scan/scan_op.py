@@ -1,4 +1,4 @@
-"""The selective scan as operators of PyTorch, ``medvid::selective_scan`` and its backward.
+"""The selective scan as PyTorch custom operators: ``medvid::selective_scan`` and its backward pass.
 
 A compiled backend is a module with two functions, `forward` and `backward`, called through these operators; shapes for
 `torch.compile` and `torch.export`, gradients and the FLOP formula are defined here, once for all backends.
@@ -13,9 +13,9 @@ best:
 `order` holds a permutation for each group: its scan visits position ``order[g, 0]``, then ``order[g, 1]``, and so on;
 every tensor, the output too, keeps its layout. None means 0, 1, 2, ….
 
-The forward pass may keep the states that enter each chunk of `CHUNK` visited positions (where L is no multiple, the
-backend decides which chunk is short); the backward pass starts from them and recomputes the rest, so nothing of size
-B*D*L*N is ever held.
+The forward pass may save the states that enter each chunk of `CHUNK` steps (if L is no multiple, the backend decides
+which chunk is short). The backward pass starts from these checkpoints and recomputes the other states, so nothing of
+size B*D*L*N is ever materialised.
 """
 
 import importlib
@@ -29,20 +29,20 @@ from torch import Tensor
 from torch.utils.flop_counter import register_flop_formula
 
 CHUNK = 64
-"""Visited positions between two kept states."""
+"""The number of steps between two saved states."""
 
 LANES = 16
-"""Channels of the kept states are padded to a multiple of this."""
+"""The SIMD width of the CPU kernels. Channels of the saved states are padded to a multiple of it."""
 
 MODULES = {"cpu": "medvid_scan.scan_cpu", "triton": "medvid_scan.scan_triton"}
 
 
-def _module(backend: str) -> ModuleType:
+def _import_backend(backend: str) -> ModuleType:
     return importlib.import_module(MODULES[backend])
 
 
 class Scan(NamedTuple):
-    """The inputs of a scan, in the shapes above; `softplus` says whether delta + delta_bias passes through it."""
+    """The inputs of a scan, in the shapes above. If `softplus` is set, it is applied to delta + delta_bias."""
 
     u: Tensor
     delta: Tensor
@@ -90,16 +90,16 @@ def scan(*arguments: Any) -> tuple[Tensor, Tensor, Tensor]:
         y [B,G,R,L], of the type and strides of u; the last state [B,G,R,N] float32; the states entering each chunk,
         [B, G, ceil(L/CHUNK), N, R padded to a multiple of LANES] float32, or none of them.
     """
-    *inputs, backend, keep = arguments
-    given = Scan(*inputs)
-    y, last, states = _outputs(given.u, given.A, keep)
-    _module(backend).forward(given, y, last, states)
+    *inputs, backend, saves_states = arguments
+    scan_inputs = Scan(*inputs)
+    y, last, states = _allocate_outputs(scan_inputs.u, scan_inputs.A, saves_states)
+    _import_backend(backend).forward(scan_inputs, y, last, states)
     return y, last, states
 
 
-def _outputs(u: Tensor, A: Tensor, keep: bool) -> tuple[Tensor, Tensor, Tensor]:
+def _allocate_outputs(u: Tensor, A: Tensor, saves_states: bool) -> tuple[Tensor, Tensor, Tensor]:
     batch, groups, channels, length = u.shape
-    chunks = -(-length // CHUNK) if keep else 0
+    chunks = -(-length // CHUNK) if saves_states else 0
     last = u.new_empty(batch, groups, channels, A.shape[-1], dtype=torch.float32)
     states = u.new_empty(batch, groups, chunks, A.shape[-1], -(-channels // LANES) * LANES, dtype=torch.float32)
     return torch.empty_like(u), last, states
@@ -107,7 +107,7 @@ def _outputs(u: Tensor, A: Tensor, keep: bool) -> tuple[Tensor, Tensor, Tensor]:
 
 @torch.library.register_fake(scan)
 def _(u: Tensor, delta: Tensor, A: Tensor, *rest: Any) -> tuple[Tensor, Tensor, Tensor]:
-    return _outputs(u, A, rest[-1])
+    return _allocate_outputs(u, A, rest[-1])
 
 
 @torch.library.custom_op(
@@ -116,27 +116,27 @@ def _(u: Tensor, delta: Tensor, A: Tensor, *rest: Any) -> tuple[Tensor, Tensor, 
     schema=f"(Tensor? grad_y, Tensor? grad_last, Tensor states, {_SCHEMA}) -> Tensor[]",
 )
 def scan_backward(grad_y: Tensor | None, grad_last: Tensor | None, states: Tensor, *arguments: Any) -> list[Tensor]:
-    """The fields of `Gradients`, for the fields of `Scan` and a key of `MODULES`."""
+    """Return the fields of `Gradients`. ``arguments`` are the fields of `Scan`, followed by a key of `MODULES`."""
     *inputs, backend = arguments
-    given = Scan(*inputs)
+    scan_inputs = Scan(*inputs)
     if grad_y is None:
-        grad_y = torch.zeros_like(given.u)
+        grad_y = torch.zeros_like(scan_inputs.u)
     if states.shape[2] == 0:  # exported without gradients, but differentiated now
-        y, last, states = _outputs(given.u, given.A, True)
-        _module(backend).forward(given, y, last, states)
-    grads = _like(inputs)
-    _module(backend).backward(grad_y, grad_last, states, given, Gradients(*grads))
+        y, last, states = _allocate_outputs(scan_inputs.u, scan_inputs.A, True)
+        _import_backend(backend).forward(scan_inputs, y, last, states)
+    grads = _allocate_gradients(inputs)
+    _import_backend(backend).backward(grad_y, grad_last, states, scan_inputs, Gradients(*grads))
     return grads
 
 
-def _like(inputs: Sequence[Any]) -> list[Tensor]:
+def _allocate_gradients(inputs: Sequence[Any]) -> list[Tensor]:
     tensors = inputs[: len(Gradients._fields)]
     return [inputs[0].new_empty(0) if x is None else torch.empty_like(x) for x in tensors]
 
 
 @torch.library.register_fake(scan_backward)
 def _(grad_y: Tensor | None, grad_last: Tensor | None, states: Tensor, *inputs: Any) -> list[Tensor]:
-    return _like(inputs)
+    return _allocate_gradients(inputs)
 
 
 def _setup_context(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, Tensor, Tensor]) -> None:
@@ -147,9 +147,10 @@ def _setup_context(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, Tens
 
 def _backward(ctx: Any, grad_y: Tensor | None, grad_last: Tensor | None, _: Tensor | None) -> tuple[Any, ...]:
     states, *tensors = ctx.saved_tensors
-    found = scan_backward(grad_y, grad_last, states, *tensors, ctx.softplus, ctx.backend)
-    wanted = (grad if needed else None for grad, needed in zip(found, ctx.needs_input_grad[: len(found)], strict=True))
-    return (*wanted, None, None, None, None)
+    grads = scan_backward(grad_y, grad_last, states, *tensors, ctx.softplus, ctx.backend)
+    is_needed = ctx.needs_input_grad[: len(grads)]
+    needed_grads = (grad if needed else None for grad, needed in zip(grads, is_needed, strict=True))
+    return (*needed_grads, None, None, None, None)
 
 
 torch.library.register_autograd(scan, _backward, setup_context=_setup_context)
@@ -161,12 +162,12 @@ def scan_flops(u_shape: tuple[int, ...], states: int) -> int:
 
 
 def register_flops(forward: Any, backward: Any, count: Callable[..., int], skipped: int) -> None:
-    """Tell PyTorch's counter the operations of an operator. As for matrix products, the backward pass counts twice.
+    """Register an operator with PyTorch's FLOP counter. As for matrix products, the backward pass counts twice.
 
     Args:
         forward: the operator.
-        backward: that of its gradients.
-        count: returns the operations, given the shapes of the arguments of ``forward``.
+        backward: its backward operator.
+        count: returns the FLOPs, given the shapes of the arguments of ``forward``.
         skipped: the number of arguments that ``backward`` has in front of those.
     """
     register_flop_formula(forward)(lambda *shapes, **_: count(*shapes))

@@ -1,9 +1,12 @@
-"""The selective scan in plain torch: exact, fast on CPU, lean in memory.
+"""Backend ``torch``: the selective scan as a chunked scan in plain PyTorch; exact, fast on a CPU, and lean in memory.
 
 The sequence of length L is cut into K chunks of S steps. A Python loop walks through the S positions of a chunk, for
-all chunks at once: first from a zero state, to learn what each chunk adds; then, once the state entering each chunk is
+all chunks at once: first from a zero state, to find what each chunk adds; then, once the state entering each chunk is
 known, to compute the results. Tensors have the position first and the chunks last, ``[S, N, Q, R, K]``, so that every
 elementary operation runs over contiguous memory: N states, Q batch-times-group, R channels of the group.
+
+In names, ``dt`` is the step size delta, ``decay`` the discretised A, exp(delta A), and the ``adjoint`` is the gradient
+of the loss with respect to the state.
 
 Work is done in tiles over (Q, R) small enough to stay in the processor's cache. Nothing of size B*D*L*N is kept for the
 backward pass, only the state entering each chunk (1/S of it); the rest of a tile is recomputed.
@@ -45,8 +48,8 @@ def chunked_scan(
 
 
 @dataclass(frozen=True)
-class _Plan:
-    """How a problem is divided. Sizes: batch, groups, per_group channels, states, length; S steps, K chunks."""
+class _ChunkPlan:
+    """The sizes of a scan, and its division into K `chunks` of S `steps` and into tiles of `tile` state elements."""
 
     batch: int
     groups: int
@@ -58,17 +61,18 @@ class _Plan:
     tile: int
 
     @classmethod
-    def of(cls, u: Tensor, B: Tensor) -> _Plan:
+    def from_inputs(cls, u: Tensor, B: Tensor) -> _ChunkPlan:
         batch, groups, states, length = B.shape
         steps = length if length <= MAX_STEPS else min(MAX_STEPS, -(-length // MIN_CHUNKS))
         chunks = -(-length // steps)
         tile = CPU_TILE if u.device.type == "cpu" else DEVICE_TILE
         return cls(batch, groups, u.shape[1] // groups, states, length, steps, chunks, tile)
 
-    def tiles(self) -> Iterator[tuple[slice, slice]]:
+    def iterate_tiles(self) -> Iterator[tuple[slice, slice]]:
         """Slices over Q = batch*groups and R = per_group that cover both."""
         rows = max(1, self.tile // (self.states * self.chunks))
-        q_step, r_step = max(1, rows // self.per_group), min(rows, self.per_group)
+        q_step = max(1, rows // self.per_group)
+        r_step = min(rows, self.per_group)
         for q in range(0, self.batch * self.groups, q_step):
             for r in range(0, self.per_group, r_step):
                 yield slice(q, q + q_step), slice(r, r + r_step)
@@ -91,7 +95,7 @@ class _Plan:
         x = x.permute(1, 2, 3, 0).reshape(self.batch, self.groups * rows, self.steps * self.chunks)
         return x[..., : self.length]
 
-    def rows_first(self, A: Tensor) -> Tensor:
+    def pack_states(self, A: Tensor) -> Tensor:
         """[B,D,N] -> [N, Q, R, 1]."""
         return (
             A.reshape(self.batch * self.groups, self.per_group, self.states).permute(2, 0, 1).unsqueeze(-1).contiguous()
@@ -104,15 +108,15 @@ class _Buffer:
     def __init__(self, like: Tensor) -> None:
         self._flat = like.new_empty(0)
 
-    def shaped(self, *shape: int) -> Tensor:
+    def get_view(self, *shape: int) -> Tensor:
         size = math.prod(shape)
         if self._flat.numel() < size:
             self._flat = self._flat.new_empty(size)
         return self._flat[:size].view(shape)
 
 
-def _entering(decay: Tensor, end: Tensor, start: Tensor) -> Tensor:
-    """The state entering each chunk.
+def _compute_chunk_initial_states(decay: Tensor, end: Tensor, start: Tensor) -> Tensor:
+    """Return the state entering each chunk, by a parallel prefix scan (Hillis and Steele) over the chunks.
 
     Args:
         decay: the factor each chunk applies to its entering state [..., K].
@@ -141,7 +145,7 @@ def _advance(decay: Tensor, x: Tensor, entering: Tensor) -> None:
         state = torch.addcmul(x_s, decay_s, state, out=x_s)
 
 
-def _chunk_ends(decay: Tensor, x: Tensor) -> Tensor:
+def _compute_chunk_final_states(decay: Tensor, x: Tensor) -> Tensor:
     """The last state that `_advance` would reach from a zero state; x is left unchanged."""
     state = x[0].clone()
     for decay_s, x_s in zip(decay.unbind(0)[1:], x.unbind(0)[1:], strict=True):
@@ -158,27 +162,32 @@ def _scan(
     u: Tensor, delta: Tensor, A: Tensor, B: Tensor, C: Tensor, initial_state: Tensor
 ) -> tuple[Tensor, Tensor, Tensor]:
     """y [B,D,L], the last state [B,D,N], and the states entering the chunks [N,Q,R,K]."""
-    plan = _Plan.of(u, B)
-    step = plan.pack(delta, plan.per_group)
-    drive = plan.pack(delta * u, plan.per_group)
-    B_, C_ = plan.pack_weights(B), plan.pack_weights(C)
-    A_, start = plan.rows_first(A.expand(plan.batch, -1, -1)), plan.rows_first(initial_state)
+    plan = _ChunkPlan.from_inputs(u, B)
+    dt = plan.pack(delta, plan.per_group)
+    dt_u = plan.pack(delta * u, plan.per_group)
+    B_packed = plan.pack_weights(B)
+    C_packed = plan.pack_weights(C)
+    A_packed = plan.pack_states(A.expand(plan.batch, -1, -1))
+    start = plan.pack_states(initial_state)
 
-    y = torch.empty_like(step)
+    y = torch.empty_like(dt)
     last = torch.empty_like(start)
     entering = start.new_empty(*start.shape[:-1], plan.chunks)
-    decay_buffer, state_buffer = _Buffer(u), _Buffer(u)
-    for q, r in plan.tiles():
-        decay, x = _tile(step[:, q, r], drive[:, q, r], A_[:, q, r], B_[:, :, q], decay_buffer, state_buffer)
+    decay_buffer = _Buffer(u)
+    state_buffer = _Buffer(u)
+    for q, r in plan.iterate_tiles():
+        decay, x = _discretise(
+            dt[:, q, r], dt_u[:, q, r], A_packed[:, q, r], B_packed[:, :, q], decay_buffer, state_buffer
+        )
         if plan.chunks == 1:
             h = start[:, q, r]
         else:
-            whole = torch.exp(A_[:, q, r] * step[:, q, r].sum(0))
-            h = _entering(whole, _chunk_ends(decay, x), start[:, q, r])
+            chunk_decay = torch.exp(A_packed[:, q, r] * dt[:, q, r].sum(0))
+            h = _compute_chunk_initial_states(chunk_decay, _compute_chunk_final_states(decay, x), start[:, q, r])
         entering[:, q, r] = h
         _advance(decay, x, h)
         last[:, q, r] = x[-1, ..., -1:]
-        y[:, q, r] = x.mul_(C_[:, :, q]).sum(1)
+        y[:, q, r] = x.mul_(C_packed[:, :, q]).sum(1)
 
     last = last.squeeze(-1).permute(1, 2, 0).reshape(initial_state.shape)
     return plan.unpack(y, plan.per_group).contiguous(), last.contiguous(), entering
@@ -188,7 +197,7 @@ def _scan(
 def _(
     u: Tensor, delta: Tensor, A: Tensor, B: Tensor, C: Tensor, initial_state: Tensor
 ) -> tuple[Tensor, Tensor, Tensor]:
-    plan = _Plan.of(u, B)
+    plan = _ChunkPlan.from_inputs(u, B)
     entering = u.new_empty(plan.states, plan.batch * plan.groups, plan.per_group, plan.chunks)
     return u.new_empty(u.shape), initial_state.new_empty(initial_state.shape), entering
 
@@ -203,32 +212,34 @@ def _scan_backward(
     grad_y: Tensor, grad_last: Tensor, entering: Tensor, u: Tensor, delta: Tensor, A: Tensor, B: Tensor, C: Tensor
 ) -> list[Tensor]:
     """Gradients of u, delta, A, B, C and the initial state."""
-    plan = _Plan.of(u, B)
-    step = plan.pack(delta, plan.per_group)
-    drive = plan.pack(delta * u, plan.per_group)
+    plan = _ChunkPlan.from_inputs(u, B)
+    dt = plan.pack(delta, plan.per_group)
+    dt_u = plan.pack(delta * u, plan.per_group)
     grad_out = plan.pack(grad_y, plan.per_group)
-    B_, C_ = plan.pack_weights(B), plan.pack_weights(C)
-    A_, grad_end = plan.rows_first(A.expand(plan.batch, -1, -1)), plan.rows_first(grad_last)
+    B_packed = plan.pack_weights(B)
+    C_packed = plan.pack_weights(C)
+    A_packed = plan.pack_states(A.expand(plan.batch, -1, -1))
+    grad_end = plan.pack_states(grad_last)
 
-    grads = _Gradients(step, A_, B_)
+    grads = _Gradients(dt, A_packed, B_packed)
     buffers = (_Buffer(u), _Buffer(u), _Buffer(u))
-    for q, r in plan.tiles():
-        decay, x = _tile(step[:, q, r], drive[:, q, r], A_[:, q, r], B_[:, :, q], *buffers[:2])
+    for q, r in plan.iterate_tiles():
+        decay, x = _discretise(dt[:, q, r], dt_u[:, q, r], A_packed[:, q, r], B_packed[:, :, q], *buffers[:2])
         _advance(decay, x, entering[:, q, r])
         if plan.chunks == 1:
             adjoint = grad_end[:, q, r].clone()
         else:
-            whole = torch.exp(A_[:, q, r] * step[:, q, r].sum(0)).flip(-1)
-            first = _adjoint_starts(decay, C_[:, :, q], grad_out[:, q, r]).flip(-1)
-            adjoint = _entering(whole, first, grad_end[:, q, r]).flip(-1)
-        tile = (step[:, q, r], drive[:, q, r], A_[:, q, r], B_[:, :, q], C_[:, :, q], grad_out[:, q, r])
+            chunk_decay = torch.exp(A_packed[:, q, r] * dt[:, q, r].sum(0)).flip(-1)
+            local_adjoints = _compute_chunk_adjoints(decay, C_packed[:, :, q], grad_out[:, q, r]).flip(-1)
+            adjoint = _compute_chunk_initial_states(chunk_decay, local_adjoints, grad_end[:, q, r]).flip(-1)
+        tile = (dt[:, q, r], dt_u[:, q, r], A_packed[:, q, r], B_packed[:, :, q], C_packed[:, :, q], grad_out[:, q, r])
         grads.accumulate(q, r, tile, decay, x, entering[:, q, r], adjoint, buffers[2])
 
-    grad_drive = plan.unpack(grads.drive, plan.per_group)
-    grad_delta = plan.unpack(grads.step, plan.per_group) + grad_drive * u
+    grad_dt_u = plan.unpack(grads.dt_u, plan.per_group)
+    grad_delta = plan.unpack(grads.dt, plan.per_group) + grad_dt_u * u
     grad_A, grad_start = (g.permute(1, 2, 0).reshape(plan.batch, -1, plan.states) for g in (grads.A, grads.start))
     grad_B, grad_C = (plan.unpack(g.transpose(1, 2), plan.states).reshape(B.shape) for g in (grads.B, grads.C))
-    results = (grad_drive * delta, grad_delta, grad_A.sum(0), grad_B, grad_C, grad_start)
+    results = (grad_dt_u * delta, grad_delta, grad_A.sum(0), grad_B, grad_C, grad_start)
     return [x.contiguous() for x in results]
 
 
@@ -251,19 +262,19 @@ torch.library.register_autograd(_scan, _backward, setup_context=_setup_context)
 register_flops(torch.ops.medvid.chunked_scan, torch.ops.medvid.chunked_scan_backward, count_flops, skipped=3)
 
 
-def _tile(
-    step: Tensor, drive: Tensor, A: Tensor, B: Tensor, decay_buffer: _Buffer, state_buffer: _Buffer
+def _discretise(
+    dt: Tensor, dt_u: Tensor, A: Tensor, B: Tensor, decay_buffer: _Buffer, state_buffer: _Buffer
 ) -> tuple[Tensor, Tensor]:
-    """exp(delta A) and delta u B of one tile, both [S,N,Q,R,K].
+    """Return the discretised terms exp(delta A) and delta B u of one tile, both [S,N,Q,R,K].
 
-    step = delta and drive = delta u are [S,Q,R,K], A [N,Q,R,1], B [S,N,Q,1,K].
+    dt (delta) and dt_u (delta u) are [S,Q,R,K], A is [N,Q,R,1], and B is [S,N,Q,1,K].
     """
-    shape = (step.shape[0], A.shape[0], *step.shape[1:])
-    decay = torch.mul(step.unsqueeze(1), A, out=decay_buffer.shaped(*shape)).exp_()
-    return decay, torch.mul(drive.unsqueeze(1), B, out=state_buffer.shaped(*shape))
+    shape = (dt.shape[0], A.shape[0], *dt.shape[1:])
+    decay = torch.mul(dt.unsqueeze(1), A, out=decay_buffer.get_view(*shape)).exp_()
+    return decay, torch.mul(dt_u.unsqueeze(1), B, out=state_buffer.get_view(*shape))
 
 
-def _adjoint_starts(decay: Tensor, C: Tensor, grad_out: Tensor) -> Tensor:
+def _compute_chunk_adjoints(decay: Tensor, C: Tensor, grad_out: Tensor) -> Tensor:
     """Gradient with respect to the state entering each chunk, if no gradient comes from later chunks."""
     adjoint = C[-1] * grad_out[-1] * decay[-1]
     for s in range(decay.shape[0] - 2, -1, -1):
@@ -280,9 +291,9 @@ class _Gradients:
         dB_t = sum_d g_t x_t                    dC_t = sum_d h_t dy_t      dA = sum_t e_t h_{t-1} delta_t
     """
 
-    def __init__(self, step: Tensor, A: Tensor, B: Tensor) -> None:
-        self.drive = torch.empty_like(step)
-        self.step = torch.empty_like(step)
+    def __init__(self, dt: Tensor, A: Tensor, B: Tensor) -> None:
+        self.dt_u = torch.empty_like(dt)
+        self.dt = torch.empty_like(dt)
         self.B = torch.zeros_like(B).squeeze(3)  # [S,N,Q,K], summed over the tiles of a group
         self.C = torch.zeros_like(B).squeeze(3)
         self.A = torch.empty_like(A).squeeze(-1)
@@ -300,21 +311,21 @@ class _Gradients:
         buffer: _Buffer,
     ) -> None:
         """Walk one tile backwards; `adjoint` [N,Q,R,K] is e of the first step after each chunk, and is overwritten."""
-        step, drive, A, B, C, grad_out = tile
-        scratch, grad_A = buffer.shaped(2, *adjoint.shape).unbind(0)
+        dt, dt_u, A, B, C, grad_out = tile
+        scratch, grad_A = buffer.get_view(2, *adjoint.shape).unbind(0)
         grad_A.zero_()
-        for s in range(step.shape[0] - 1, -1, -1):
+        for s in range(dt.shape[0] - 1, -1, -1):
             previous = states[s - 1] if s > 0 else entering
             torch.mul(states[s], grad_out[s], out=scratch)
             self.C[s, :, q] += scratch.sum(2)
             g = torch.addcmul(adjoint, C[s], grad_out[s], out=adjoint)
-            torch.mul(g, drive[s], out=scratch)
+            torch.mul(g, dt_u[s], out=scratch)
             self.B[s, :, q] += scratch.sum(2)
             torch.mul(g, B[s], out=scratch)
-            self.drive[s, q, r] = scratch.sum(0)
+            self.dt_u[s, q, r] = scratch.sum(0)
             e = g.mul_(decay[s])
             torch.mul(e, previous, out=scratch)
-            grad_A.addcmul_(scratch, step[s])
-            self.step[s, q, r] = scratch.mul_(A).sum(0)
+            grad_A.addcmul_(scratch, dt[s])
+            self.dt[s, q, r] = scratch.mul_(A).sum(0)
         self.A[:, q, r] = grad_A.sum(-1)
         self.start[:, q, r] = adjoint[..., 0]

@@ -1,7 +1,11 @@
 # Kernels build up tuples in loops; Triton does not support starred expressions.
 # ruff: noqa: RUF005
 # mypy: disable-error-code="assignment,misc"
-"""Backend ``triton`` of the selective scan: float32 kernels for GPUs, forward and backward written out.
+"""Backend ``triton`` of the selective scan: float32 GPU kernels, with a hand-written backward pass.
+
+A *position* indexes the sequence in memory, and a *time* is the step at which the scan order visits it. ``dt`` is the
+step size delta after bias and softplus, a *decay* is the discretised A, exp(dt A), and the *adjoint* is the gradient of
+the loss with respect to the state h.
 
 **Tiles.** A program is one warp. It holds `CHUNK` visited positions of a few channels as `STEPS` tensors
 [ROWS, SEGMENTS]. A thread owns `STEPS` successive positions (a segment), within which the recurrence is plain
@@ -101,27 +105,27 @@ def positions_of(
     order: tl.tensor, group: tl.tensor, chunk: tl.tensor, chunks: tl.tensor, length: tl.tensor
 ) -> tl.tuple:
     """The positions of a chunk, STEPS x int64 [1, SEGMENTS]; times before 0 get the position of time 0."""
-    found = ()
+    positions = ()
     for s in tl.static_range(STEPS):
         t = tl.maximum(times_of(chunk, chunks, length, s), 0)
         if order is not None:
             t = tl.load(order + group.to(tl.int64) * length + t)
-        found = found + (t.to(tl.int64),)
-    return found
+        positions = positions + (t.to(tl.int64),)
+    return positions
 
 
 @jit
-def inside_of(chunk: tl.tensor, chunks: tl.tensor, length: tl.tensor, here: tl.tensor) -> tl.tuple:
-    """Which elements exist, STEPS x [ROWS, SEGMENTS]; `here` [ROWS] says which channels do."""
-    found = ()
+def inside_of(chunk: tl.tensor, chunks: tl.tensor, length: tl.tensor, channel_mask: tl.tensor) -> tl.tuple:
+    """Return the masks of valid elements, STEPS x [ROWS, SEGMENTS], given the mask of valid channels [ROWS]."""
+    masks = ()
     for s in tl.static_range(STEPS):
-        found = found + (here[:, None] & (times_of(chunk, chunks, length, s) >= 0),)
-    return found
+        masks = masks + (channel_mask[:, None] & (times_of(chunk, chunks, length, s) >= 0),)
+    return masks
 
 
 @jit
 def place_of(x: tl.tensor, row: tl.tensor, position: tl.tensor, stride: tl.tensor) -> tl.tensor:
-    """Addresses of elements, [ROWS, SEGMENTS].
+    """Return pointers to the elements of a tile, [ROWS, SEGMENTS].
 
     The compiler is told that they are far apart. Otherwise it lays out tiles for wide loads, and then rearranges each
     of them, for every state, into the layout that the scan needs.
@@ -137,15 +141,15 @@ def read(
     group: tl.tensor,
     rows: tl.tensor,
     positions: tl.tuple,
-    inside: tl.tuple,
+    masks: tl.tuple,
 ) -> tl.tuple:
-    """A tile of x [B,G,R,L], STEPS x float32 [ROWS, SEGMENTS]; zero for missing elements."""
+    """Load a tile of x [B,G,R,L], STEPS x float32 [ROWS, SEGMENTS]; zero for masked elements."""
     x += batch.to(tl.int64) * strides[0] + group.to(tl.int64) * strides[1]
     row = rows.to(tl.int64) * strides[2]
     tile = ()
     for s in tl.static_range(STEPS):
-        place = place_of(x, row, positions[s], strides[3])
-        tile = tile + (tl.load(place, mask=inside[s], other=0.0).to(tl.float32),)
+        pointers = place_of(x, row, positions[s], strides[3])
+        tile = tile + (tl.load(pointers, mask=masks[s], other=0.0).to(tl.float32),)
     return tile
 
 
@@ -157,15 +161,15 @@ def write(
     group: tl.tensor,
     rows: tl.tensor,
     positions: tl.tuple,
-    inside: tl.tuple,
+    masks: tl.tuple,
     tile: tl.tuple,
 ) -> None:
-    """The opposite of `read`."""
+    """Store a tile; the inverse of `read`."""
     x += batch.to(tl.int64) * strides[0] + group.to(tl.int64) * strides[1]
     row = rows.to(tl.int64) * strides[2]
     for s in tl.static_range(STEPS):
-        place = place_of(x, row, positions[s], strides[3])
-        tl.store(place, tile[s].to(x.dtype.element_ty), mask=inside[s])
+        pointers = place_of(x, row, positions[s], strides[3])
+        tl.store(pointers, tile[s].to(x.dtype.element_ty), mask=masks[s])
 
 
 @jit
@@ -178,7 +182,7 @@ def weights_of(
     positions: tl.tuple,
     zero: tl.tensor,
 ) -> tl.tuple:
-    """State n of B or C [B,G,N,L], STEPS x float32 [1, SEGMENTS]; for `zero` see `gradients`.
+    """Load state n of B or C [B,G,N,L], STEPS x float32 [1, SEGMENTS]; for `zero` see `gradients`.
 
     An offset in bytes that is a product of two unsigned 32-bit numbers makes each address a single instruction.
     """
@@ -187,8 +191,8 @@ def weights_of(
     step = tl.cast(strides[3] * (x.dtype.element_ty.primitive_bitwidth // 8) + zero, tl.uint32).to(tl.int64)
     tile = ()
     for s in tl.static_range(STEPS):
-        place = start + positions[s].to(tl.uint32).to(tl.int64) * step
-        tile = tile + (tl.load(place.to(x.dtype)).to(tl.float32),)
+        pointers = start + positions[s].to(tl.uint32).to(tl.int64) * step
+        tile = tile + (tl.load(pointers.to(x.dtype)).to(tl.float32),)
     return tile
 
 
@@ -244,22 +248,22 @@ def steps_of(
     channels: tl.tensor,
     rows: tl.tensor,
     positions: tl.tuple,
-    inside: tl.tuple,
+    masks: tl.tuple,
     SOFTPLUS: tl.constexpr,
 ) -> tl.tuple:
     """Step sizes, after bias and softplus, and their derivatives with respect to delta; zero for missing elements."""
-    raw = read(delta, strides, batch, group, rows, positions, inside)
+    delta_tile = read(delta, strides, batch, group, rows, positions, masks)
     shift = tl.zeros(rows.shape, tl.float32)
     if bias is not None:
         shift = tl.load(bias + group * channels + rows, mask=rows < channels, other=0.0)
     steps, slopes = (), ()
     for s in tl.static_range(STEPS):
-        x = raw[s] + shift[:, None]
+        x = delta_tile[s] + shift[:, None]
         slope = tl.full(x.shape, 1.0, tl.float32)
         if SOFTPLUS:
             slope = tl.where(x > 20.0, 1.0, sigmoid_of(x))
             x = softplus_of(x)
-        steps = steps + (tl.where(inside[s], x, 0.0),)  # a step of zero leaves a state as it is
+        steps = steps + (tl.where(masks[s], x, 0.0),)  # a step of zero leaves a state as it is
         slopes = slopes + (slope,)
     return steps, slopes
 
@@ -274,12 +278,12 @@ def gated(
     group: tl.tensor,
     rows: tl.tensor,
     positions: tl.tuple,
-    inside: tl.tuple,
+    masks: tl.tuple,
 ) -> tl.tuple:
-    """The gradient of the output before the gate."""
-    tile = read(grad, grad_strides, batch, group, rows, positions, inside)
+    """Backpropagate through the gate: return the gradient of the output times silu(z), if there is a gate."""
+    tile = read(grad, grad_strides, batch, group, rows, positions, masks)
     if z is not None:
-        gates = read(z, z_strides, batch, group, rows, positions, inside)
+        gates = read(z, z_strides, batch, group, rows, positions, masks)
         product = ()
         for s in tl.static_range(STEPS):
             product = product + (tile[s] * gates[s] * sigmoid_of(gates[s]),)
@@ -289,42 +293,42 @@ def gated(
 
 @jit
 def entering(decay: tl.tensor, end: tl.tensor, first: tl.tensor, ROWS: tl.constexpr, BACK: tl.constexpr) -> tl.tensor:
-    """The state entering each segment [ROWS, SEGMENTS], by doubling.
+    """Return the state entering each segment [ROWS, SEGMENTS], by a parallel prefix scan over the segments.
 
     `decay` is the factor a segment applies to its entering state, `end` its last state when it starts from zero (both
     [ROWS, SEGMENTS]), `first` [ROWS] enters the first segment, or the last where BACK.
     """
-    place = tl.arange(0, SEGMENTS)[None, :] + tl.zeros([ROWS, SEGMENTS], tl.int32)
+    segment_index = tl.arange(0, SEGMENTS)[None, :] + tl.zeros([ROWS, SEGMENTS], tl.int32)
     if BACK:
-        place = SEGMENTS - 1 - place
+        segment_index = SEGMENTS - 1 - segment_index
     # shifted by one segment: element j now describes what happens before segment j
-    source = neighbour(place, 1, BACK)
+    source = neighbour(segment_index, 1, BACK)
     decay = tl.gather(finite(decay), source, 1)
-    state = tl.where(place == 0, first[:, None], tl.gather(end, source, 1))
+    state = tl.where(segment_index == 0, first[:, None], tl.gather(end, source, 1))
     # `state` now covers 1 segment, then 2, 4, 8, up to its own
     for i in tl.static_range(3):
-        source = neighbour(place, 2**i, BACK)
-        state = tl.where(place < 2**i, state, tl.fma(decay, tl.gather(state, source, 1), state))
+        source = neighbour(segment_index, 2**i, BACK)
+        state = tl.where(segment_index < 2**i, state, tl.fma(decay, tl.gather(state, source, 1), state))
         decay = finite(decay * tl.gather(decay, source, 1))
     return state
 
 
 @jit
 def finite(decay: tl.tensor) -> tl.tensor:
-    """Where A is positive, decays over many positions may be infinite, but zero states stay zero."""
+    """Clamp a decay to the largest float32. Where A is positive it may overflow, but a zero state must stay zero."""
     return tl.minimum(decay, HUGE, propagate_nan=tl.PropagateNan.ALL)
 
 
 @jit
-def neighbour(place: tl.tensor, stride: tl.constexpr, BACK: tl.constexpr) -> tl.tensor:
-    """The column `stride` places earlier, or any column if there is none; `place` numbers columns in scan direction."""
-    before = tl.maximum(place - stride, 0)
+def neighbour(segment_index: tl.tensor, stride: tl.constexpr, BACK: tl.constexpr) -> tl.tensor:
+    """Return the column `stride` segments earlier in scan direction, or any column if there is none."""
+    before = tl.maximum(segment_index - stride, 0)
     return SEGMENTS - 1 - before if BACK else before
 
 
 @jit
 def parts(program: tl.tensor, groups: tl.tensor, chunks: tl.tensor, blocks: tl.tensor) -> tl.tuple:
-    """A program's batch entry, group, chunk and block; programs of one chunk are neighbours and share their reads."""
+    """Decompose a program id into batch entry, group, chunk and block. Programs of a chunk are adjacent, for cache."""
     block = program % blocks
     program = program // blocks
     chunk = program % chunks
@@ -334,7 +338,7 @@ def parts(program: tl.tensor, groups: tl.tensor, chunks: tl.tensor, blocks: tl.t
 
 @jit
 def kept(batch: tl.tensor, group: tl.tensor, chunk: tl.tensor, groups: tl.tensor, chunks: tl.tensor) -> tl.tensor:
-    """Index of a chunk in [B,G,K,...]."""
+    """Return the flat index of a chunk in the per-chunk buffers [B,G,K,...]."""
     return (batch.to(tl.int64) * groups + group) * chunks + chunk
 
 
@@ -364,31 +368,33 @@ def chunk_ends(
     SOFTPLUS: tl.constexpr,
     ROWS: tl.constexpr,
 ) -> None:
-    """The last states of chunks that start from zero, [B,G,K,N,padded], and their sums of steps [B,G,K,padded]."""
+    """Write each chunk's last state when it starts from zero, [B,G,K,N,padded], and its sum of dt [B,G,K,padded]."""
     batch, group, chunk, block = parts(tl.program_id(0), groups, chunks, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
-    here = rows < channels
+    channel_mask = rows < channels
     positions = positions_of(order, group, chunk, chunks, length)
-    inside = inside_of(chunk, chunks, length, here)
-    steps, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, inside, SOFTPLUS)
-    x = read(u, u_strides, batch, group, rows, positions, inside)
-    drive = ()
+    masks = inside_of(chunk, chunks, length, channel_mask)
+    dt, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
+    u_tile = read(u, u_strides, batch, group, rows, positions, masks)
+    dt_u = ()
     for s in tl.static_range(STEPS):
-        drive = drive + (steps[s] * x[s],)
-    total = sum_of(steps)
+        dt_u = dt_u + (dt[s] * u_tile[s],)
+    dt_sum = sum_of(dt)
     index = kept(batch, group, chunk, groups, chunks)
-    tl.store(sums + index * padded + rows, tl.sum(total, 1), mask=rows < padded)
+    tl.store(sums + index * padded + rows, tl.sum(dt_sum, 1), mask=rows < padded)
     is_last = tl.arange(0, SEGMENTS)[None, :] == SEGMENTS - 1
     for n in range(states):
-        rate = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=here, other=0.0)[:, None]
-        weights = weights_of(B, B_strides, batch, group, n, positions, 0)
-        h = drive[0] * weights[0]
+        A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=channel_mask, other=0.0)[:, None]
+        B_n = weights_of(B, B_strides, batch, group, n, positions, 0)
+        h = dt_u[0] * B_n[0]
         for s in tl.static_range(1, STEPS):
-            h = tl.fma(tl.exp2(steps[s] * rate), h, drive[s] * weights[s])
-        decay = tl.exp2(total * rate)
-        before = entering(decay, h, tl.zeros([ROWS], tl.float32), ROWS, False)
-        place = ends + (index * states + n) * padded + rows
-        tl.store(place[:, None] + tl.zeros([1, SEGMENTS], tl.int32), tl.fma(finite(decay), before, h), mask=is_last)
+            h = tl.fma(tl.exp2(dt[s] * A_log2), h, dt_u[s] * B_n[s])
+        decay = tl.exp2(dt_sum * A_log2)
+        h_entering = entering(decay, h, tl.zeros([ROWS], tl.float32), ROWS, False)
+        pointers = ends + (index * states + n) * padded + rows
+        tl.store(
+            pointers[:, None] + tl.zeros([1, SEGMENTS], tl.int32), tl.fma(finite(decay), h_entering, h), mask=is_last
+        )
 
 
 @jit
@@ -419,25 +425,27 @@ def chunk_starts(
     """`chunk_ends` for the adjoint, which runs backwards."""
     batch, group, chunk, block = parts(tl.program_id(0), groups, chunks, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
-    here = rows < channels
+    channel_mask = rows < channels
     positions = positions_of(order, group, chunk, chunks, length)
-    inside = inside_of(chunk, chunks, length, here)
-    steps, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, inside, SOFTPLUS)
-    dy = gated(grad, grad_strides, z, z_strides, batch, group, rows, positions, inside)
-    total = sum_of(steps)
+    masks = inside_of(chunk, chunks, length, channel_mask)
+    dt, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
+    dy = gated(grad, grad_strides, z, z_strides, batch, group, rows, positions, masks)
+    dt_sum = sum_of(dt)
     index = kept(batch, group, chunk, groups, chunks)
-    tl.store(sums + index * padded + rows, tl.sum(total, 1), mask=rows < padded)
+    tl.store(sums + index * padded + rows, tl.sum(dt_sum, 1), mask=rows < padded)
     is_first = tl.arange(0, SEGMENTS)[None, :] == 0
     for n in range(states):
-        rate = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=here, other=0.0)[:, None]
-        weights = weights_of(C, C_strides, batch, group, n, positions, 0)
+        A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=channel_mask, other=0.0)[:, None]
+        C_n = weights_of(C, C_strides, batch, group, n, positions, 0)
         e = tl.zeros([ROWS, SEGMENTS], tl.float32)
         for s in tl.static_range(STEPS - 1, -1, -1):
-            e = tl.exp2(steps[s] * rate) * tl.fma(weights[s], dy[s], e)
-        decay = tl.exp2(total * rate)
-        behind = entering(decay, e, tl.zeros([ROWS], tl.float32), ROWS, True)
-        place = starts + (index * states + n) * padded + rows
-        tl.store(place[:, None] + tl.zeros([1, SEGMENTS], tl.int32), tl.fma(finite(decay), behind, e), mask=is_first)
+            e = tl.exp2(dt[s] * A_log2) * tl.fma(C_n[s], dy[s], e)
+        decay = tl.exp2(dt_sum * A_log2)
+        e_entering = entering(decay, e, tl.zeros([ROWS], tl.float32), ROWS, True)
+        pointers = starts + (index * states + n) * padded + rows
+        tl.store(
+            pointers[:, None] + tl.zeros([1, SEGMENTS], tl.int32), tl.fma(finite(decay), e_entering, e), mask=is_first
+        )
 
 
 @jit
@@ -465,38 +473,43 @@ def across_chunks(
     """
     batch, group, n, block = parts(tl.program_id(0), groups, count, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
-    here = rows < channels
-    rate = LOG2_E * tl.load(A + (group * channels + rows) * count + n, mask=here, other=0.0)[:, None]
+    channel_mask = rows < channels
+    A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * count + n, mask=channel_mask, other=0.0)[:, None]
     row = rows.to(tl.int64)
     carry = tl.zeros([ROWS], tl.float32)
     if first is not None:
         first += batch.to(tl.int64) * first_strides[0] + group.to(tl.int64) * first_strides[1] + n * first_strides[3]
-        carry = tl.load(first + row * first_strides[2], mask=here, other=0.0)
+        carry = tl.load(first + row * first_strides[2], mask=channel_mask, other=0.0)
     is_last = tl.arange(0, SEGMENTS)[None, :] == SEGMENTS - 1
     for begin in range(0, chunks, LENGTH):
-        places, inside, decay, end = (), (), (), ()
-        total = tl.zeros([ROWS, SEGMENTS], tl.float32)
+        saved_pointers, masks, decay, end = (), (), (), ()
+        dt_sum = tl.zeros([ROWS, SEGMENTS], tl.float32)
         h = tl.zeros([ROWS, SEGMENTS], tl.float32)
         for s in tl.static_range(STEPS):
             k = begin + tl.arange(0, SEGMENTS) * STEPS + s
-            exists = here[:, None] & (k < chunks)[None, :]
+            mask = channel_mask[:, None] & (k < chunks)[None, :]
             k = chunks - 1 - k if BACK else k
             index = kept(batch, group, k, groups, chunks)[None, :]
-            place = states + (index * count + n) * padded + rows[:, None]
-            step = tl.load(sums + index * padded + rows[:, None], mask=exists, other=0.0)
-            x = tl.load(place, mask=exists, other=0.0)
-            a = finite(tl.exp2(step * rate))
-            total += step
-            h = tl.fma(a, h, x)
-            places, inside, decay, end = places + (place,), inside + (exists,), decay + (a,), end + (x,)
-        h = entering(tl.exp2(total * rate), h, carry, ROWS, False)
+            pointers = states + (index * count + n) * padded + rows[:, None]
+            chunk_dt = tl.load(sums + index * padded + rows[:, None], mask=mask, other=0.0)
+            chunk_end = tl.load(pointers, mask=mask, other=0.0)
+            chunk_decay = finite(tl.exp2(chunk_dt * A_log2))
+            dt_sum += chunk_dt
+            h = tl.fma(chunk_decay, h, chunk_end)
+            saved_pointers, masks, decay, end = (
+                saved_pointers + (pointers,),
+                masks + (mask,),
+                decay + (chunk_decay,),
+                end + (chunk_end,),
+            )
+        h = entering(tl.exp2(dt_sum * A_log2), h, carry, ROWS, False)
         for s in tl.static_range(STEPS):
-            tl.store(places[s], h, mask=inside[s])
+            tl.store(saved_pointers[s], h, mask=masks[s])
             h = tl.fma(decay[s], h, end[s])
         carry = tl.sum(tl.where(is_last, h, 0.0), 1)
     if last is not None:
         last += batch.to(tl.int64) * last_strides[0] + group.to(tl.int64) * last_strides[1] + n * last_strides[3]
-        tl.store(last + row * last_strides[2], carry, mask=here)
+        tl.store(last + row * last_strides[2], carry, mask=channel_mask)
 
 
 @jit
@@ -531,44 +544,44 @@ def outputs(
     """The outputs of every chunk, from the states entering it, `enter` [B,G,K,N,padded]."""
     batch, group, chunk, block = parts(tl.program_id(0), groups, chunks, blocks)
     rows = block * ROWS + tl.arange(0, ROWS)
-    here = rows < channels
+    channel_mask = rows < channels
     positions = positions_of(order, group, chunk, chunks, length)
-    inside = inside_of(chunk, chunks, length, here)
-    steps, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, inside, SOFTPLUS)
-    x = read(u, u_strides, batch, group, rows, positions, inside)
+    masks = inside_of(chunk, chunks, length, channel_mask)
+    dt, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
+    u_tile = read(u, u_strides, batch, group, rows, positions, masks)
     skip = tl.zeros([ROWS], tl.float32)
     if D is not None:
-        skip = tl.load(D + group * channels + rows, mask=here, other=0.0)
-    drive, out = (), ()
+        skip = tl.load(D + group * channels + rows, mask=channel_mask, other=0.0)
+    dt_u, out = (), ()
     for s in tl.static_range(STEPS):
-        drive = drive + (steps[s] * x[s],)
-        out = out + (skip[:, None] * x[s],)
-    total = sum_of(steps)
+        dt_u = dt_u + (dt[s] * u_tile[s],)
+        out = out + (skip[:, None] * u_tile[s],)
+    dt_sum = sum_of(dt)
     index = kept(batch, group, chunk, groups, chunks)
     for n in range(states):
-        rate = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=here, other=0.0)[:, None]
-        first = tl.load(enter + (index * states + n) * padded + rows, mask=here, other=0.0)
+        A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=channel_mask, other=0.0)[:, None]
+        h_initial = tl.load(enter + (index * states + n) * padded + rows, mask=channel_mask, other=0.0)
         B_n = weights_of(B, B_strides, batch, group, n, positions, 0)
         C_n = weights_of(C, C_strides, batch, group, n, positions, 0)
-        decay, push = (), ()
+        decay, dt_B_u = (), ()
         h = tl.zeros([ROWS, SEGMENTS], tl.float32)
         for s in tl.static_range(STEPS):
-            decay = decay + (tl.exp2(steps[s] * rate),)
-            push = push + (drive[s] * B_n[s],)
-            h = tl.fma(decay[s], h, push[s])
-        h = entering(tl.exp2(total * rate), h, first, ROWS, False)
+            decay = decay + (tl.exp2(dt[s] * A_log2),)
+            dt_B_u = dt_B_u + (dt_u[s] * B_n[s],)
+            h = tl.fma(decay[s], h, dt_B_u[s])
+        h = entering(tl.exp2(dt_sum * A_log2), h, h_initial, ROWS, False)
         sums = ()
         for s in tl.static_range(STEPS):
-            h = tl.fma(decay[s], h, push[s])
+            h = tl.fma(decay[s], h, dt_B_u[s])
             sums = sums + (tl.fma(C_n[s], h, out[s]),)
         out = sums
     if z is not None:
-        gates = read(z, z_strides, batch, group, rows, positions, inside)
+        gates = read(z, z_strides, batch, group, rows, positions, masks)
         product = ()
         for s in tl.static_range(STEPS):
             product = product + (out[s] * gates[s] * sigmoid_of(gates[s]),)
         out = product
-    write(y, y_strides, batch, group, rows, positions, inside, out)
+    write(y, y_strides, batch, group, rows, positions, masks, out)
 
 
 @jit_with(do_not_specialize=["groups", "length", "chunks", "blocks", "per_program", "shares", "zero"])
@@ -617,8 +630,8 @@ def gradients(
 ) -> None:
     """All gradients of every chunk, from the states entering it and the adjoints entering it at its end.
 
-    Each program takes `per_program` of the `blocks` of channels, and with them its share of the sums over channels, dB
-    and dC [B,G,K,shares,N,STEPS,SEGMENTS]. dA [B,G,K,N,padded], dD and dbias [B,G,K,padded] are sums over the chunk.
+    Each program takes `per_program` of the `blocks` of channels, and writes one of the `shares` partial sums of dB and
+    dC [B,G,K,shares,N,STEPS,SEGMENTS]. dA [B,G,K,N,padded], dD and dbias [B,G,K,padded] are sums over the chunk.
 
     `zero` is 0, which the compiler does not know, so that an address that depends on it is computed where it is used.
     Otherwise those of nine tiles are computed once and held through both loops, and registers spill to memory.
@@ -630,39 +643,43 @@ def gradients(
         batch, group, chunk = batch + zero, group + zero, chunk + zero
         index = kept(batch, group, chunk, groups, chunks)
         rows = block * ROWS + tl.arange(0, ROWS)
-        here = rows < channels
+        channel_mask = rows < channels
         positions = positions_of(order, group, chunk, chunks, length)
-        inside = inside_of(chunk, chunks, length, here)
-        steps, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, inside, SOFTPLUS)
-        dy = gated(grad, grad_strides, z, z_strides, batch, group, rows, positions, inside)
-        x = read(u, u_strides, batch, group, rows, positions, inside)
-        drive = ()
+        masks = inside_of(chunk, chunks, length, channel_mask)
+        dt, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
+        dy = gated(grad, grad_strides, z, z_strides, batch, group, rows, positions, masks)
+        u_tile = read(u, u_strides, batch, group, rows, positions, masks)
+        dt_u = ()
         for s in tl.static_range(STEPS):
-            drive = drive + (steps[s] * x[s],)
-        total = sum_of(steps)
-        grad_drive, grad_step, out = zeros(ROWS), zeros(ROWS), zeros(ROWS)
+            dt_u = dt_u + (dt[s] * u_tile[s],)
+        dt_sum = sum_of(dt)
+        grad_dt_u, grad_dt, out = zeros(ROWS), zeros(ROWS), zeros(ROWS)
         for n in range(states):
-            rate = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=here, other=0.0)[:, None]
-            own = (index * states + n) * padded + rows
+            A_log2 = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=channel_mask, other=0.0)[:, None]
+            state_offsets = (index * states + n) * padded + rows
             B_n = weights_of(B, B_strides, batch, group, n, positions, zero & n)
             C_n = weights_of(C, C_strides, batch, group, n, positions, zero & n)
-            shared = (((index * shares + share) * states + n) * STEPS) * SEGMENTS + columns
-            more = columns < (block - first_block) * SEGMENTS  # all or none: whether earlier blocks have left sums
+            bc_offsets = (((index * shares + share) * states + n) * STEPS) * SEGMENTS + columns
+            has_earlier_sums = (
+                columns < (block - first_block) * SEGMENTS
+            )  # all or none: whether earlier blocks have left sums
 
             # recompute the states
             decay = ()
             h = tl.zeros([ROWS, SEGMENTS], tl.float32)
             for s in tl.static_range(STEPS):
-                decay = decay + (tl.exp2(steps[s] * rate),)
-                h = tl.fma(decay[s], h, drive[s] * B_n[s])
-            whole = tl.exp2(total * rate)
-            h = entering(whole, h, tl.load(enter + own, mask=here, other=0.0), ROWS, False)
-            before, sums = (), ()
+                decay = decay + (tl.exp2(dt[s] * A_log2),)
+                h = tl.fma(decay[s], h, dt_u[s] * B_n[s])
+            segment_decay = tl.exp2(dt_sum * A_log2)
+            h = entering(segment_decay, h, tl.load(enter + state_offsets, mask=channel_mask, other=0.0), ROWS, False)
+            h_previous, sums = (), ()
             for s in tl.static_range(STEPS):
-                before = before + (h,)
-                h = tl.fma(decay[s], h, drive[s] * B_n[s])
-                place = dC + shared + s * SEGMENTS
-                tl.store(place, tl.load(place, mask=more, other=0.0) + tl.sum(h * dy[s], 0, keep_dims=True))
+                h_previous = h_previous + (h,)
+                h = tl.fma(decay[s], h, dt_u[s] * B_n[s])
+                pointers = dC + bc_offsets + s * SEGMENTS
+                tl.store(
+                    pointers, tl.load(pointers, mask=has_earlier_sums, other=0.0) + tl.sum(h * dy[s], 0, keep_dims=True)
+                )
                 if z is not None:
                     sums = sums + (tl.fma(C_n[s], h, out[s]),)
             if z is not None:
@@ -672,53 +689,56 @@ def gradients(
             e = tl.zeros([ROWS, SEGMENTS], tl.float32)
             for s in tl.static_range(STEPS - 1, -1, -1):
                 e = decay[s] * tl.fma(C_n[s], dy[s], e)
-            e = entering(whole, e, tl.load(adjoint + own, mask=here, other=0.0), ROWS, True)
-            grad_rate = tl.zeros([ROWS, SEGMENTS], tl.float32)
-            drives, slopes = (), ()
+            e = entering(segment_decay, e, tl.load(adjoint + state_offsets, mask=channel_mask, other=0.0), ROWS, True)
+            grad_A = tl.zeros([ROWS, SEGMENTS], tl.float32)
+            new_grad_dt_u, new_grad_dt = (), ()
             for s in tl.static_range(STEPS - 1, -1, -1):
                 g = tl.fma(C_n[s], dy[s], e)
-                place = dB + shared + s * SEGMENTS
-                tl.store(place, tl.load(place, mask=more, other=0.0) + tl.sum(g * drive[s], 0, keep_dims=True))
+                pointers = dB + bc_offsets + s * SEGMENTS
+                tl.store(
+                    pointers,
+                    tl.load(pointers, mask=has_earlier_sums, other=0.0) + tl.sum(g * dt_u[s], 0, keep_dims=True),
+                )
                 e = decay[s] * g
-                flow = e * before[s]
-                grad_rate = tl.fma(flow, steps[s], grad_rate)
-                drives = (tl.fma(g, B_n[s], grad_drive[s]),) + drives
-                slopes = (tl.fma(flow, rate, grad_step[s]),) + slopes
-            grad_drive, grad_step = drives, slopes
-            tl.store(dA + own, tl.sum(grad_rate, 1), mask=rows < padded)
+                grad_exponent = e * h_previous[s]
+                grad_A = tl.fma(grad_exponent, dt[s], grad_A)
+                new_grad_dt_u = (tl.fma(g, B_n[s], grad_dt_u[s]),) + new_grad_dt_u
+                new_grad_dt = (tl.fma(grad_exponent, A_log2, grad_dt[s]),) + new_grad_dt
+            grad_dt_u, grad_dt = new_grad_dt_u, new_grad_dt
+            tl.store(dA + state_offsets, tl.sum(grad_A, 1), mask=rows < padded)
 
-        # parts that depend on no state; inputs are read again rather than held
+        # Terms that depend on no state. The inputs are read again, which spares registers.
         batch, group, chunk = batch + zero, group + zero, chunk + zero
         index = kept(batch, group, chunk, groups, chunks)
         rows = (block + zero) * ROWS + tl.arange(0, ROWS)
-        here = rows < channels
+        channel_mask = rows < channels
         positions = positions_of(order, group, chunk, chunks, length)
-        inside = inside_of(chunk, chunks, length, here)
-        _, slope = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, inside, SOFTPLUS)
-        x = read(u, u_strides, batch, group, rows, positions, inside)
+        masks = inside_of(chunk, chunks, length, channel_mask)
+        _, slope = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, masks, SOFTPLUS)
+        u_tile = read(u, u_strides, batch, group, rows, positions, masks)
         skip = tl.zeros([ROWS], tl.float32)
         if D is not None:
-            skip = tl.load(D + group * channels + rows, mask=here, other=0.0)
+            skip = tl.load(D + group * channels + rows, mask=channel_mask, other=0.0)
         du_tile, ddelta_tile = (), ()
         grad_skip = tl.zeros([ROWS, SEGMENTS], tl.float32)
         for s in tl.static_range(STEPS):
-            du_tile = du_tile + (tl.fma(grad_drive[s], steps[s], skip[:, None] * dy[s]),)
-            d = tl.fma(grad_drive[s], x[s], grad_step[s] * LN_2) * slope[s]
-            ddelta_tile = ddelta_tile + (tl.where(inside[s], d, 0.0),)
-            grad_skip = tl.fma(dy[s], x[s], grad_skip)
-        write(du, du_strides, batch, group, rows, positions, inside, du_tile)
-        write(ddelta, ddelta_strides, batch, group, rows, positions, inside, ddelta_tile)
+            du_tile = du_tile + (tl.fma(grad_dt_u[s], dt[s], skip[:, None] * dy[s]),)
+            grad_delta = tl.fma(grad_dt_u[s], u_tile[s], grad_dt[s] * LN_2) * slope[s]
+            ddelta_tile = ddelta_tile + (tl.where(masks[s], grad_delta, 0.0),)
+            grad_skip = tl.fma(dy[s], u_tile[s], grad_skip)
+        write(du, du_strides, batch, group, rows, positions, masks, du_tile)
+        write(ddelta, ddelta_strides, batch, group, rows, positions, masks, ddelta_tile)
         tl.store(dD + index * padded + rows, tl.sum(grad_skip, 1), mask=rows < padded)
         tl.store(dbias + index * padded + rows, tl.sum(sum_of(ddelta_tile), 1), mask=rows < padded)
         if z is not None:
-            grads = read(grad, grad_strides, batch, group, rows, positions, inside)
-            gates = read(z, z_strides, batch, group, rows, positions, inside)
+            grads = read(grad, grad_strides, batch, group, rows, positions, masks)
+            gates = read(z, z_strides, batch, group, rows, positions, masks)
             dz_tile = ()
             for s in tl.static_range(STEPS):
                 sigmoid = sigmoid_of(gates[s])
                 slope_of_gate = sigmoid * tl.fma(gates[s], 1.0 - sigmoid, 1.0)
-                dz_tile = dz_tile + (grads[s] * tl.fma(skip[:, None], x[s], out[s]) * slope_of_gate,)
-            write(dz, dz_strides, batch, group, rows, positions, inside, dz_tile)
+                dz_tile = dz_tile + (grads[s] * tl.fma(skip[:, None], u_tile[s], out[s]) * slope_of_gate,)
+            write(dz, dz_strides, batch, group, rows, positions, masks, dz_tile)
         tl.debug_barrier()  # the next block adds to values that other threads of this program have just stored
 
 
@@ -734,19 +754,19 @@ def put_home(
     chunks: tl.tensor,
     shares: tl.tensor,
 ) -> None:
-    """Add up the shares of dB or dC [B,G,K,shares,N,STEPS,SEGMENTS] and write the sums to their positions [B,G,N,L]."""
+    """Add up the partial sums of dB or dC [B,G,K,shares,N,STEPS,SEGMENTS], and store them by position [B,G,N,L]."""
     batch, group, chunk, n = parts(tl.program_id(0), groups, chunks, states)
     index = kept(batch, group, chunk, groups, chunks)
-    place = tl.arange(0, LENGTH)
+    offsets = tl.arange(0, LENGTH)
     total = tl.zeros([LENGTH], tl.float32)
     for share in range(shares):
-        total += tl.load(shares_of + ((index * shares + share) * states + n) * LENGTH + place)
-    t = (chunk - chunks) * LENGTH + length + place % SEGMENTS * STEPS + place // SEGMENTS  # as in `times_of`
-    exists = t >= 0
+        total += tl.load(shares_of + ((index * shares + share) * states + n) * LENGTH + offsets)
+    t = (chunk - chunks) * LENGTH + length + offsets % SEGMENTS * STEPS + offsets // SEGMENTS  # as in `times_of`
+    mask = t >= 0
     if order is not None:
-        t = tl.load(order + group.to(tl.int64) * length + t, mask=exists, other=0)
+        t = tl.load(order + group.to(tl.int64) * length + t, mask=mask, other=0)
     grad += batch.to(tl.int64) * strides[0] + group.to(tl.int64) * strides[1] + tl.cast(n, tl.int64) * strides[2]
-    tl.store(grad + t.to(tl.int64) * strides[3], total.to(grad.dtype.element_ty), mask=exists)
+    tl.store(grad + t.to(tl.int64) * strides[3], total.to(grad.dtype.element_ty), mask=mask)
 
 
 # -- Calls -----------------------------------------------------------------------------------------------------------
@@ -754,58 +774,74 @@ def put_home(
 OPTIONS: dict[str, Any] = {"num_warps": 1, "enable_fp_fusion": True}
 
 
-def forward(given: Scan, y: Tensor, last: Tensor, states: Tensor) -> None:
+def forward(inputs: Scan, y: Tensor, last: Tensor, states: Tensor) -> None:
     """Fill y, last and, unless it is empty, states; see `scan_op.scan`."""
-    u, delta, A, B, C, D, z, delta_bias, initial_state, order, softplus = given
+    u, delta, A, B, C, D, z, delta_bias, initial_state, order, softplus = inputs
     batch, groups, channels, length = u.shape
-    count = A.shape[-1]
+    d_state = A.shape[-1]
     chunks = -(-length // CHUNK)
     if states.shape[2] == 0:
         states = states.new_empty(batch, groups, chunks, *states.shape[3:])
     padded = states.shape[-1]
     sums = states.new_empty(batch, groups, chunks, padded)
-    A, D, bias, order = _packed(A), _packed(D), _packed(delta_bias), _packed(order)
-    B, C = _near(B), _near(C)
+    A, D, bias, order = map(_make_contiguous, (A, D, delta_bias, order))
+    B = _limit_time_stride(B)
+    C = _limit_time_stride(C)
     blocks = -(-channels // WIDE)
-    sizes = (groups, channels, count, length, chunks, blocks, padded, softplus, WIDE)
+    sizes = (groups, channels, d_state, length, chunks, blocks, padded, softplus, WIDE)
     grid = (batch * groups * chunks * blocks,)
     with torch.cuda.device_of(u):  # type: ignore[no-untyped-call]
-        chunk_ends[grid](*_strided(u, delta), A, *_strided(B), bias, order, sums, states, *sizes, **OPTIONS)
-        _across_chunks(A, sums, states, initial_state, last, channels, back=False)
-        outputs[grid](*_strided(u, delta, z, y), A, *_strided(B, C), D, bias, order, states, *sizes, **OPTIONS)
+        chunk_ends[grid](
+            *_interleave_strides(u, delta), A, *_interleave_strides(B), bias, order, sums, states, *sizes, **OPTIONS
+        )
+        _launch_across_chunks(A, sums, states, initial_state, last, channels, back=False)
+        outputs[grid](
+            *_interleave_strides(u, delta, z, y),
+            A,
+            *_interleave_strides(B, C),
+            D,
+            bias,
+            order,
+            states,
+            *sizes,
+            **OPTIONS,
+        )
 
 
-def backward(grad_y: Tensor, grad_last: Tensor | None, states: Tensor, given: Scan, grads: Gradients) -> None:
+def backward(grad_y: Tensor, grad_last: Tensor | None, states: Tensor, inputs: Scan, grads: Gradients) -> None:
     """Fill the gradients; see `scan_op.scan_backward`."""
-    u, delta, A, B, C, D, z, delta_bias, _, order, softplus = given
+    u, delta, A, B, C, D, z, delta_bias, _, order, softplus = inputs
     batch, groups, channels, length = u.shape
-    count = A.shape[-1]
-    chunks, padded = states.shape[2], states.shape[-1]
+    d_state = A.shape[-1]
+    chunks = states.shape[2]
+    padded = states.shape[-1]
     sums = states.new_empty(batch, groups, chunks, padded)
     adjoint = torch.empty_like(states)
-    A, D, bias, order = _packed(A), _packed(D), _packed(delta_bias), _packed(order)
-    B, C = _near(B), _near(C)
+    A, D, bias, order = map(_make_contiguous, (A, D, delta_bias, order))
+    B = _limit_time_stride(B)
+    C = _limit_time_stride(C)
     blocks = -(-channels // NARROW)
     tiles = batch * groups * chunks
     per_program = max(1, min(16, tiles * blocks // PROGRAMS))
-    shares = -(-blocks // per_program)
-    of_rates = torch.empty_like(states)
-    of_skips, of_biases = torch.empty_like(sums), torch.empty_like(sums)
-    of_B, of_C = (states.new_empty(tiles, shares, count, CHUNK) for _ in range(2))
-    wide = -(-channels // WIDE)
+    num_shards = -(-blocks // per_program)
+    partial_dA = torch.empty_like(states)
+    partial_dD = torch.empty_like(sums)
+    partial_dbias = torch.empty_like(sums)
+    partial_dB, partial_dC = (states.new_empty(tiles, num_shards, d_state, CHUNK) for _ in range(2))
+    wide_blocks = -(-channels // WIDE)
     with torch.cuda.device_of(u):  # type: ignore[no-untyped-call]
-        chunk_starts[(tiles * wide,)](
-            *_strided(grad_y, delta, z),
+        chunk_starts[(tiles * wide_blocks,)](
+            *_interleave_strides(grad_y, delta, z),
             A,
-            *_strided(C),
+            *_interleave_strides(C),
             bias,
             order,
             sums,
             adjoint,
-            *(groups, channels, count, length, chunks, wide, padded, softplus, WIDE),
+            *(groups, channels, d_state, length, chunks, wide_blocks, padded, softplus, WIDE),
             **OPTIONS,
         )
-        _across_chunks(
+        _launch_across_chunks(
             A,
             sums,
             adjoint,
@@ -814,51 +850,57 @@ def backward(grad_y: Tensor, grad_last: Tensor | None, states: Tensor, given: Sc
             channels,
             back=True,
         )
-        gradients[(tiles * shares,)](
-            *_strided(grad_y, u, delta, z, grads.u, grads.delta, None if z is None else grads.z),
+        gradients[(tiles * num_shards,)](
+            *_interleave_strides(grad_y, u, delta, z, grads.u, grads.delta, None if z is None else grads.z),
             A,
-            *_strided(B, C),
+            *_interleave_strides(B, C),
             D,
             bias,
             order,
             states,
             adjoint,
-            *(of_rates, of_B, of_C, of_skips, of_biases),
-            *(groups, channels, count, length, chunks, blocks, per_program, shares, padded, 0, softplus, NARROW),
+            *(partial_dA, partial_dB, partial_dC, partial_dD, partial_dbias),
+            *(groups, channels, d_state, length, chunks, blocks, per_program, num_shards, padded, 0, softplus, NARROW),
             **OPTIONS,
         )
-        for share, grad in ((of_B, grads.B), (of_C, grads.C)):
-            put_home[(tiles * count,)](share, *_strided(grad), order, groups, count, length, chunks, shares, **OPTIONS)
-    grads.A.copy_(of_rates.sum((0, 2))[..., :channels].transpose(-1, -2))
-    for grad, own in ((grads.D, of_skips), (grads.delta_bias, of_biases)):
+        for partial, grad in ((partial_dB, grads.B), (partial_dC, grads.C)):
+            put_home[(tiles * d_state,)](
+                partial, *_interleave_strides(grad), order, groups, d_state, length, chunks, num_shards, **OPTIONS
+            )
+    grads.A.copy_(partial_dA.sum((0, 2))[..., :channels].transpose(-1, -2))
+    for grad, partial_sums in ((grads.D, partial_dD), (grads.delta_bias, partial_dbias)):
         if grad.numel():
-            grad.copy_(own.sum((0, 2))[..., :channels])
+            grad.copy_(partial_sums.sum((0, 2))[..., :channels])
 
 
-def _across_chunks(
+def _launch_across_chunks(
     A: Tensor, sums: Tensor, states: Tensor, first: Tensor | None, last: Tensor | None, channels: int, back: bool
 ) -> None:
-    batch, groups, chunks, count, padded = states.shape
+    batch, groups, chunks, d_state, padded = states.shape
     blocks = -(-channels // NARROW)
-    across_chunks[(batch * groups * count * blocks,)](
+    across_chunks[(batch * groups * d_state * blocks,)](
         A,
         sums,
         states,
-        *_strided(first, last),
-        *(groups, channels, count, chunks, blocks, padded, back, NARROW),
+        *_interleave_strides(first, last),
+        *(groups, channels, d_state, chunks, blocks, padded, back, NARROW),
         **OPTIONS,
     )
 
 
-def _packed(x: Tensor | None) -> Any:
+def _make_contiguous(x: Tensor | None) -> Any:
     return None if x is None else x.contiguous()
 
 
-def _near(x: Tensor) -> Tensor:
-    """B or C, with positions whose distance in bytes fits 32 bits, as `weights_of` needs."""
+def _limit_time_stride(x: Tensor) -> Tensor:
+    """Return B or C with a time stride that fits 32 bits in bytes, as `weights_of` needs; copy it if necessary."""
     return x if x.stride(3) * x.element_size() < 2**31 else x.contiguous()
 
 
-def _strided(*tensors: Tensor | None) -> tuple[Any, ...]:
-    """Each tensor followed by its strides."""
-    return tuple(part for x in tensors for part in (x, (0,) * 4 if x is None else x.stride()))
+def _interleave_strides(*tensors: Tensor | None) -> tuple[Any, ...]:
+    """Return each tensor followed by its strides, as kernel arguments."""
+    arguments: list[Any] = []
+    for x in tensors:
+        strides = (0, 0, 0, 0) if x is None else x.stride()
+        arguments += [x, strides]
+    return tuple(arguments)

@@ -94,7 +94,7 @@ def test_operator_keeps_its_promises() -> None:
 def test_without_our_kernel(monkeypatch: pytest.MonkeyPatch, taps: tuple[int, int, int], exporting: bool) -> None:
     """As on a GPU, and as it is traced for ONNX."""
     monkeypatch.setattr("medvid_scan.depthwise.has_cpu_kernels", lambda: False)
-    monkeypatch.setattr("medvid_scan.depthwise.exporting_onnx", lambda: exporting)
+    monkeypatch.setattr("medvid_scan.depthwise.is_exporting_onnx", lambda: exporting)
     torch.manual_seed(0)
     for x in (torch.randn(2, 3, 4, 5, 6), torch.randn(2, 6, 1, 4, 5).permute(0, 2, 3, 4, 1)):
         assert_same(x, torch.randn(6, *taps), torch.randn(6))

@@ -10,7 +10,7 @@ import torch
 
 from medvid_scan import backends, conv, doctor, scan
 
-CASES, SPEED = doctor.CASES, doctor._speed
+CASES, SPEED = doctor.CASES, doctor._measure_speed
 
 MAMBA_SSM = f"{shlex.quote(sys.executable)} -m medvid_scan.install_mamba_ssm"
 
@@ -19,8 +19,8 @@ MAMBA_SSM = f"{shlex.quote(sys.executable)} -m medvid_scan.install_mamba_ssm"
 def quick(monkeypatch):
     """Plain backends, small cases, no timing: the command is the subject here, the backends have tests of their own."""
     monkeypatch.setattr(doctor, "CASES", doctor.CASES[:2])
-    monkeypatch.setattr(doctor, "_speed", lambda backend, device: 1.25)
-    monkeypatch.setattr(doctor, "devices", lambda: {"cpu": "a processor"})
+    monkeypatch.setattr(doctor, "_measure_speed", lambda backend, device: 1.25)
+    monkeypatch.setattr(doctor, "describe_devices", lambda: {"cpu": "a processor"})
     known = {"cpu": "numba is not installed", "triton": "there is no GPU", "mamba_ssm": "it is not installed"}
     monkeypatch.setattr(doctor, "absence", known.get)
     monkeypatch.setattr(backends, "absence", known.get)
@@ -153,8 +153,8 @@ def test_a_backend_that_fails_is_named_with_its_error_in_a_line(examined, monkey
 @pytest.mark.slow
 def test_every_case_and_the_timing(monkeypatch):
     monkeypatch.setattr(doctor, "CASES", CASES)
-    monkeypatch.setattr(doctor, "_speed", SPEED)
-    found = doctor.check("torch", "cpu")
+    monkeypatch.setattr(doctor, "_measure_speed", SPEED)
+    found = doctor.check_backend("torch", "cpu")
     assert (found["problem"], found["speed_relative_to_torch"]) == (None, 1.0)
     assert all(error["worst"] < error["limit"] / 2 for error in found["errors"].values())
 
@@ -182,14 +182,14 @@ def test_mamba_ssm_is_compared_without_what_it_cannot_do(monkeypatch):
 
     def like_mamba_ssm(given):
         assert given.initial_state is None
-        y, last = scan._by_recurrence(scan.reference_scan, given)
+        y, last = scan._scan_with_recurrence(scan.reference_scan, given)
         return y, last.detach()
 
     monkeypatch.setattr(doctor, "CASES", CASES)
     monkeypatch.setattr(scan, "choose_backend", lambda name, *_: backends.Choice(name, ""))
-    monkeypatch.setattr(scan, "_by_mamba_ssm", like_mamba_ssm)
-    for dtype, limit in doctor.LIMITS.items():
-        error, where = doctor._compare("mamba_ssm", "cpu", dtype)
+    monkeypatch.setattr(scan, "_scan_with_mamba_ssm", like_mamba_ssm)
+    for dtype, limit in doctor.ERROR_LIMITS.items():
+        error, where = doctor._compare_with_reference("mamba_ssm", "cpu", dtype)
         assert error <= limit, where
 
 
@@ -206,5 +206,5 @@ def test_a_wrong_depthwise_convolution_is_found(monkeypatch):
         "depthwise_conv",
         lambda x, weight, bias: right(x, weight, bias) * (1 + 1e-3 * (x.dtype == torch.float32)),
     )
-    found = doctor.check("cpu", "cpu")
+    found = doctor.check_backend("cpu", "cpu")
     assert "depth-wise convolution" in found["problem"]

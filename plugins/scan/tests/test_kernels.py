@@ -17,7 +17,7 @@ from torch import Tensor
 import medvid_scan
 from medvid_scan import depthwise_conv, lanes, selective_scan
 from medvid_scan.conv import grouped_causal_conv
-from medvid_scan.lanes import share
+from medvid_scan.lanes import run_in_parallel
 
 PROGRAM = """
 import torch
@@ -137,13 +137,13 @@ def test_errors_in_shared_work_reach_the_caller() -> None:
         raise ValueError(f"{first}")
 
     with pytest.raises(ValueError, match="0"):
-        share(fail, 10, 10**9)
+        run_in_parallel(fail, 10, 10**9)
 
 
 @pytest.mark.parametrize("items", [1, 2, 7, 100])
 def test_every_item_is_done_once(items: int) -> None:
     done: list[int] = []
-    share(lambda first, last: done.extend(range(first, last)), items, 10**9)
+    run_in_parallel(lambda first, last: done.extend(range(first, last)), items, 10**9)
     assert sorted(done) == list(range(items))
 
 
@@ -196,7 +196,7 @@ def test_nothing_to_do() -> None:
 
 def test_an_interrupt_waits_for_the_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing writes any more when the caller gets the exception: the memory may be gone by then."""
-    monkeypatch.setattr(lanes, "_openmp", lambda: None)
+    monkeypatch.setattr(lanes, "_load_openmp", lambda: None)
     running, finished = threading.Event(), []
 
     def run(first: int, last: int) -> None:
@@ -218,7 +218,7 @@ def test_an_interrupt_waits_for_the_threads(monkeypatch: pytest.MonkeyPatch) -> 
     try:
         torch.set_num_threads(2)
         with pytest.raises(KeyboardInterrupt):
-            share(run, 100, 10**9)
+            run_in_parallel(run, 100, 10**9)
     finally:
         torch.set_num_threads(threads)
     done = len(finished)

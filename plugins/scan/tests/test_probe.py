@@ -16,7 +16,9 @@ from triton.runtime import build  # noqa: E402
 from medvid.system.devices import choose_backends  # noqa: E402
 from medvid_scan import ScanError, backends, choose_backend, probe_triton  # noqa: E402
 
-pytestmark = pytest.mark.skipif(torch.cuda.is_available() or backends.interpreted(), reason="Triton has a driver")
+pytestmark = pytest.mark.skipif(
+    torch.cuda.is_available() or backends.is_triton_interpreted(), reason="Triton has a driver"
+)
 
 
 @pytest.fixture
@@ -75,13 +77,13 @@ class Kernel:
 
 def test_a_triton_that_works_is_used(disabled, monkeypatch):
     monkeypatch.setattr(probe_triton, "nothing", Kernel())
-    monkeypatch.setattr(probe_triton, "missing_tools", str)
+    monkeypatch.setattr(probe_triton, "describe_missing_tools", str)
     assert (choose_backend("auto", "cuda").name, disabled) == ("triton", [])
 
 
 def test_any_other_failure_is_quoted(disabled, monkeypatch):
     monkeypatch.setattr(probe_triton, "nothing", Kernel(AssertionError("libcuda.so cannot found!\nPlease")))
-    monkeypatch.setattr(probe_triton, "missing_tools", str)
+    monkeypatch.setattr(probe_triton, "describe_missing_tools", str)
     assert backends.absence("triton") == "Triton cannot launch a kernel: AssertionError: libcuda.so cannot found!"
 
 

@@ -32,17 +32,17 @@ from medvid_scan import (
     scan_triton,
     selective_scan,
 )
-from medvid_scan.backends import interpreted
+from medvid_scan.backends import is_triton_interpreted
 from medvid_scan.conv import grouped_causal_conv
-from medvid_scan.mixer_op import MAX_RANK, mix
+from medvid_scan.mixer_op import MAX_RANK, run_fused_mixer
 from medvid_scan.scan import grouped_scan
 
-DEVICE = "cpu" if interpreted() else "cuda"
+DEVICE = "cpu" if is_triton_interpreted() else "cuda"
 AXES = {"u": "BGRL", "delta": "BGRL", "A": "GRN", "B": "BGNL", "C": "BGNL"}
 OPTIONAL = {"D": "GR", "z": "BGRL", "delta_bias": "GR", "initial_state": "BGRN"}
 
 
-@pytest.fixture(params=["cpu" if interpreted() else pytest.param("cuda", marks=pytest.mark.gpu)])
+@pytest.fixture(params=["cpu" if is_triton_interpreted() else pytest.param("cuda", marks=pytest.mark.gpu)])
 def device(request: pytest.FixtureRequest) -> str:
     """Without a GPU, `test_in_the_interpreter` runs the tests that use this."""
     return request.param
@@ -410,7 +410,7 @@ def test_a_graph_of_a_mixer_repeats_its_bits_on_new_tokens() -> None:
 
 
 def test_doctor_accepts_the_backend(device: str) -> None:
-    assert doctor.check("triton", device)["problem"] is None
+    assert doctor.check_backend("triton", device)["problem"] is None
 
 
 # -- Without a GPU ---------------------------------------------------------------------------------------------------
@@ -432,14 +432,14 @@ def interpret(*options: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-@pytest.mark.skipif(interpreted(), reason="this is it")
+@pytest.mark.skipif(is_triton_interpreted(), reason="this is it")
 def test_in_the_interpreter() -> None:
     interpret()
 
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-@pytest.mark.skipif(interpreted(), reason="this is it")
+@pytest.mark.skipif(is_triton_interpreted(), reason="this is it")
 def test_larger_in_the_interpreter() -> None:
     interpret("-m", "slow and not gpu")
 
@@ -494,7 +494,9 @@ def launches(monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype, full: bool) ->
 
     mixer = SpatioTemporalMixer(20)
     optional = (torch.ones(1, 80, dtype=torch.bool), torch.zeros(3, 40, 16)) if full else ()
-    gated, _ = mix(torch.zeros(1, 80, 80, dtype=dtype), mixer._list_branch_parameters(), mixer.orders, 5, *optional)
+    gated, _ = run_fused_mixer(
+        torch.zeros(1, 80, 80, dtype=dtype), mixer._list_branch_parameters(), mixer.orders, 5, *optional
+    )
     gated.sum().backward()
     return log
 
@@ -515,7 +517,7 @@ def compile_all(monkeypatch: pytest.MonkeyPatch, target: tuple[Any, ...], dtype:
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-@pytest.mark.skipif(interpreted(), reason="the interpreter compiles nothing")
+@pytest.mark.skipif(is_triton_interpreted(), reason="the interpreter compiles nothing")
 def test_kernels_compile_for_hopper(monkeypatch: pytest.MonkeyPatch) -> None:
     """No GPU is needed to compile."""
     compile_all(monkeypatch, ("cuda", 90, 32), torch.float32, True)
@@ -523,7 +525,7 @@ def test_kernels_compile_for_hopper(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-@pytest.mark.skipif(interpreted(), reason="the interpreter compiles nothing")
+@pytest.mark.skipif(is_triton_interpreted(), reason="the interpreter compiles nothing")
 @pytest.mark.parametrize(("dtype", "full"), [(torch.bfloat16, True), (torch.float16, False)])
 @pytest.mark.parametrize("target", [("cuda", 80, 32), ("cuda", 90, 32), ("hip", "gfx942", 64), ("hip", "gfx1100", 32)])
 def test_kernels_compile_elsewhere(

@@ -1,4 +1,4 @@
-"""Write the answers of a run, an evaluation or predictions as a table that CardioBench can score."""
+"""Write the predictions of a run, of evaluate or of predict as a table that CardioBench can score."""
 
 import argparse
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from medvid.formatting import counted, printable
-from medvid_clinic.cardiobench.formats import FINDINGS, SETS, VIEW, Format
+from medvid_clinic.cardiobench.formats import FINDINGS, TABLE_FORMATS, VIEW, TableFormat
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.io.tables import write_rows
 from medvid_core.remarks import Note
@@ -16,7 +16,7 @@ from medvid_standard.datasets import read_table
 from medvid_standard.tables import read_lines
 
 if TYPE_CHECKING:
-    from medvid_clinic.cardiobench.answers import Answers, Results
+    from medvid_clinic.cardiobench.answers import Predictions, ResultTable
 
 Rows = list[dict[str, Any]]
 
@@ -53,25 +53,25 @@ def run(arguments: argparse.Namespace) -> None:
     """Run ``cardiobench``."""
     from medvid_clinic.cardiobench import answers
 
-    dataset, task = _task(arguments)
-    form = SETS[dataset][task]
-    results = answers.read_results(arguments.results, form.of_studies)
+    dataset, task = _parse_task(arguments)
+    table_format = TABLE_FORMATS[dataset][task]
+    results = answers.read_results(arguments.results, table_format.is_per_study)
     if task == VIEW:
-        found = answers.views(results, arguments.column)
+        predictions = answers.get_view_predictions(results, arguments.column)
     elif task in FINDINGS:
-        found = answers.decisions(results, task, arguments.column, arguments.threshold)
+        predictions = answers.get_binary_predictions(results, task, arguments.column, arguments.threshold)
     else:
-        found = answers.numbers(results, task, arguments.column)
-    rows = _rows(found, form, results)
-    results.notes.extend(_coverage(rows, form, arguments.truth))
+        predictions = answers.get_numeric_predictions(results, task, arguments.column)
+    rows = _build_rows(predictions, table_format, results)
+    results.notes.extend(_describe_coverage(rows, table_format, arguments.truth))
     files: dict[Path, Rows] = {}
     for row in rows:
-        name = f"{arguments.name}_{row.pop(VIEW).lower()}" if form.by_view else arguments.name
+        name = f"{arguments.name}_{row.pop(VIEW).lower()}" if table_format.has_file_per_view else arguments.name
         files.setdefault(arguments.out / dataset / task / f"{name}.csv", []).append(row)
-    if taken := next((path for path in files if path.exists()), None):
-        raise DataError(f"{taken} exists already. Choose another --name or --out.")
+    if existing := next((path for path in files if path.exists()), None):
+        raise DataError(f"{existing} exists already. Choose another --name or --out.")
     if dataset == "EchoNet-Dynamic":
-        files |= _file_list(results, arguments.truth, arguments.out / dataset / "FileList.csv")
+        files |= _build_file_list(results, arguments.truth, arguments.out / dataset / "FileList.csv")
     for path, table in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         write_rows(path, table)
@@ -80,12 +80,16 @@ def run(arguments: argparse.Namespace) -> None:
         print(printable(f"note     {note}"))
 
 
-def _task(arguments: argparse.Namespace) -> tuple[str, str]:
+def _parse_task(arguments: argparse.Namespace) -> tuple[str, str]:
     """Check the arguments, and return data set and task as CardioBench spells them."""
-    known = {f"{dataset}/{task}".lower(): (dataset, task) for dataset, tasks in SETS.items() for task in tasks}
-    if arguments.task.lower() not in known:
-        raise ConfigError(f"CardioBench has no {arguments.task}. It has: {', '.join(map('/'.join, known.values()))}.")
-    dataset, task = known[arguments.task.lower()]
+    tasks_by_name = {
+        f"{dataset}/{task}".lower(): (dataset, task) for dataset, tasks in TABLE_FORMATS.items() for task in tasks
+    }
+    if arguments.task.lower() not in tasks_by_name:
+        raise ConfigError(
+            f"CardioBench has no {arguments.task}. It has: {', '.join(map('/'.join, tasks_by_name.values()))}."
+        )
+    dataset, task = tasks_by_name[arguments.task.lower()]
     if not re.fullmatch(r"[A-Za-z0-9-]+", arguments.name) or re.search("a[234]c", arguments.name.lower()):
         raise ConfigError(
             f"--name {arguments.name}: CardioBench ignores or misreads files with an underscore or a view in their "
@@ -96,56 +100,72 @@ def _task(arguments: argparse.Namespace) -> tuple[str, str]:
     return dataset, task
 
 
-def _rows(answers: Answers, form: Format, results: Results) -> Rows:
+def _build_rows(predictions: Predictions, table_format: TableFormat, results: ResultTable) -> Rows:
     """Return one row per key and view; a number that belongs to a patient is the mean over the patient's videos."""
-    if not answers:
+    if not predictions:
         raise DataError(f"No case of {results.folder} has a number for this task. Name another --column.")
     cases: dict[tuple[str, str], list[str]] = {}
-    for name in answers:
-        cases.setdefault((form.key_of(name), form.view_of(name)), []).append(name)
+    for name in predictions:
+        cases.setdefault((table_format.extract_key(name), table_format.extract_view(name)), []).append(name)
     rows = []
     for (key, view), names in sorted(cases.items()):
-        cells = answers[names[0]]
+        cells = predictions[names[0]]
         if len(names) > 1:
-            if not form.of_studies or len(cells) > 1:
-                pool = "Give them one study_id, and set study.pool=mean" if form.of_studies else "Keep one of them"
-                raise DataError(f"{few(names)} have the same {form.key}, {key}, which takes one answer. {pool}.")
-            cells = {column: statistics.fmean(answers[name][column] for name in names) for column in cells}
-        rows.append({form.key: key, **cells, **({VIEW: view} if view else {})})
-    if len(rows) < len(answers):
+            if not table_format.is_per_study or len(cells) > 1:
+                advice = (
+                    "Give them one study_id, and set study.pool=mean"
+                    if table_format.is_per_study
+                    else "Keep one of them"
+                )
+                raise DataError(
+                    f"{few(names)} have the same {table_format.key}, {key}, which takes one answer. {advice}."
+                )
+            cells = {column: statistics.fmean(predictions[name][column] for name in names) for column in cells}
+        row = {table_format.key: key, **cells}
+        if view:
+            row[VIEW] = view
+        rows.append(row)
+    if len(rows) < len(predictions):
         results.notes.append("the answer for a patient is the mean over the patient's videos")
     return rows
 
 
-def _coverage(rows: Rows, form: Format, truth: Path | None) -> Iterator[str]:
-    """Say how many rows will be scored: CardioBench drops those that are missing without a word."""
-    if form.rows and len(rows) != form.rows:
-        yield f"CardioBench tests {form.rows} rows, not {len(rows)}. It skips missing ones: report how many it scored"
+def _describe_coverage(rows: Rows, table_format: TableFormat, truth: Path | None) -> Iterator[str]:
+    """Yield notes on how many rows will be scored, since CardioBench silently drops missing ones."""
+    if table_format.num_test_rows and len(rows) != table_format.num_test_rows:
+        yield (
+            f"CardioBench tests {table_format.num_test_rows} rows, not {len(rows)}. It skips missing ones: report how "
+            "many it scored"
+        )
     if truth is None:
         return
-    column = form.key.lower()
+    column = table_format.key.lower()
     notes: list[Note] = []
     table = read_table(truth, (column,), notes=notes)
     yield from map(str, notes)
-    known = {row[column] for _, row in table if row.get("split", "test").lower() in ("test", "0")}
-    keys = {row[form.key] for row in rows}
-    if not keys & known:
+    test_keys = {row[column] for _, row in table if row.get("split", "test").lower() in ("test", "0")}
+    keys = {row[table_format.key] for row in rows}
+    if not keys & test_keys:
         raise DataError(
-            f"No {form.key} ({few(sorted(keys), 2)}) is among the test rows of {truth} ({few(sorted(known), 2)}). "
-            "Score the test cases, with these names as case_id."
+            f"No {table_format.key} ({few(sorted(keys), 2)}) is among the test rows of {truth} "
+            f"({few(sorted(test_keys), 2)}). Score the test cases, with these names as case_id."
         )
-    missing = f"; missing: {few(sorted(known - keys))}" if known - keys else ""
-    yield f"{len(keys & known)} of the {len(known)} test keys of {truth.name} have an answer{missing}"
+    missing = f"; missing: {few(sorted(test_keys - keys))}" if test_keys - keys else ""
+    yield f"{len(keys & test_keys)} of the {len(test_keys)} test keys of {truth.name} have an answer{missing}"
 
 
-def _file_list(results: Results, truth: Path | None, copy: Path) -> Mapping[Path, Rows]:
+def _build_file_list(results: ResultTable, truth: Path | None, copy_path: Path) -> Mapping[Path, Rows]:
     """Return EchoNet-Dynamic's table with ``test`` for ``TEST``, unless it is there already or cannot be found."""
     root = results.record.get("dataset", {}).get("root")
-    table = truth or (Path(root) / copy.name if root else None)
-    why = "CardioBench finds no test rows unless the Split of FileList.csv is in lower case"
-    if copy.exists() or table is None or not table.is_file():
-        results.notes.append(why if copy.exists() else f"{why}: --truth FileList.csv writes such a copy")
+    table = truth or (Path(root) / copy_path.name if root else None)
+    reason = "CardioBench finds no test rows unless the Split of FileList.csv is in lower case"
+    if copy_path.exists() or table is None or not table.is_file():
+        results.notes.append(reason if copy_path.exists() else f"{reason}: --truth FileList.csv writes such a copy")
         return {}
-    results.notes.append(f"{why}: give it {copy}")
+    results.notes.append(f"{reason}: give it {copy_path}")
     header, *lines = (cells for _, cells in read_lines(table, {}, []))
-    return {copy: [{k: v.lower() if k == "Split" else v for k, v in zip(header, line, strict=False)} for line in lines]}
+    rows = []
+    for line in lines:
+        cells_by_column = zip(header, line, strict=False)
+        rows.append({column: cell.lower() if column == "Split" else cell for column, cell in cells_by_column})
+    return {copy_path: rows}

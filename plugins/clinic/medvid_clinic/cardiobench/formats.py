@@ -17,77 +17,83 @@ FINDINGS = ("AS", "stemi", "rwma", "ASD", "PAH")
 
 
 @dataclass(frozen=True)
-class Format:
-    """The table of one task.
+class TableFormat:
+    """The layout of the prediction table for one task.
 
     Attributes:
-        key: the column that names a row.
-        rows: how many test rows CardioBench has, over all files; 0 if unknown.
-        pattern: finds the key in a case id; by default, the name of the file.
-        ending: of the key.
-        of_studies: whether a row is a study or patient, not a video.
-        views: those a row may have; empty if rows do not name theirs.
-        by_view: whether each view has a file of its own instead of a column.
+        key: the column that identifies a row.
+        num_test_rows: the number of test rows in CardioBench, over all files; 0 if unknown.
+        pattern: a regular expression that finds the key in a case id; by default, the file name.
+        key_suffix: text that is appended to the key, such as ``.avi``.
+        is_per_study: whether a row is a study or patient, not a video.
+        views: the views that a row may have; empty if rows have no view.
+        has_file_per_view: whether each view has a separate file instead of a column.
     """
 
     key: str
-    rows: int = 0
+    num_test_rows: int = 0
     pattern: str = r"[^/]+$"
-    ending: str = ""
-    of_studies: bool = False
+    key_suffix: str = ""
+    is_per_study: bool = False
     views: tuple[str, ...] = ()
-    by_view: bool = False
+    has_file_per_view: bool = False
 
-    def key_of(self, case_id: str) -> str:
+    def extract_key(self, case_id: str) -> str:
         """Return the key of a case. DataError: its id does not hold one."""
-        found = re.search(self.pattern, re.sub(r"\.(avi|mp4|png|nii|nii\.gz)$", "", case_id))
-        if not found:
+        match = re.search(self.pattern, re.sub(r"\.(avi|mp4|png|nii|nii\.gz)$", "", case_id))
+        if not match:
             raise DataError(f"The case id {case_id!r} holds no {self.key} ({self.pattern}). Keep the published names.")
-        return found[0].replace("/", "_") + self.ending
+        return match[0].replace("/", "_") + self.key_suffix
 
-    def view_of(self, case_id: str) -> str:
+    def extract_view(self, case_id: str) -> str:
         """Return the view that a case id names, if the table needs it. DataError: it names none, or several."""
-        found = {view_named(word) for word in re.split(r"[/_. -]", case_id) if not word.isdecimal()} & {*self.views}
-        if self.views and len(found) != 1:
+        views = {parse_view(word) for word in re.split(r"[/_. -]", case_id) if not word.isdecimal()} & {*self.views}
+        if self.views and len(views) != 1:
             raise DataError(
                 f"The case id {case_id!r} must name one of the views {', '.join(self.views)}, as a folder or after an "
                 "underscore. Set it in the column case_id of a manifest."
             )
-        return "".join(found)
+        return "".join(views)
 
 
-def view_named(name: str) -> str:
-    """Return which of `VIEWS` a name stands for, at whatever level of the short axis; empty for none."""
-    known = term(name, "view")
-    view = known.name.partition("_")[0].upper() if known else ""
+def parse_view(name: str) -> str:
+    """Return the member of `VIEWS` that a name means, or an empty string. All short-axis levels count as PSAX."""
+    view_term = term(name, "view")
+    view = view_term.name.partition("_")[0].upper() if view_term else ""
     return view if view in VIEWS else ""
 
 
-_PATIENT = r"patient[0-9]+"
+_PATIENT_PATTERN = r"patient[0-9]+"
 
-SETS = {
-    "EchoNet-Dynamic": {"EF": Format("FileName", 1277), VIEW: Format("FileName")},
+TABLE_FORMATS = {
+    "EchoNet-Dynamic": {"EF": TableFormat("FileName", 1277), VIEW: TableFormat("FileName")},
     "EchoNet-Pediatric": {
-        "EF": Format("FileName", 658, ending=".avi", views=("A4C", "PSAX")),
-        VIEW: Format("FileName", ending=".avi"),
+        "EF": TableFormat("FileName", 658, key_suffix=".avi", views=("A4C", "PSAX")),
+        VIEW: TableFormat("FileName", key_suffix=".avi"),
     },
     "EchoNet-LVH": {
-        task: Format("HashedFileName", rows)
+        task: TableFormat("HashedFileName", rows)
         for task, rows in (("IVSd", 339), ("LVIDd", 340), ("LVPWd", 340), (VIEW, 0))
     },
     "CAMUS": {
-        "EF": Format("patient_id", 50, _PATIENT, of_studies=True),
-        VIEW: Format("unique_id", pattern=rf"{_PATIENT}/[24]CH$|[^/]+$"),
+        "EF": TableFormat("patient_id", 50, _PATIENT_PATTERN, is_per_study=True),
+        VIEW: TableFormat("unique_id", pattern=rf"{_PATIENT_PATTERN}/[24]CH$|[^/]+$"),
     },
     "TMED2": {
-        "AS": Format("study_id", 119, r"[0-9]+s[0-9]+", of_studies=True),
-        VIEW: Format("query_key", ending=".png"),
+        "AS": TableFormat("study_id", 119, r"[0-9]+s[0-9]+", is_per_study=True),
+        VIEW: TableFormat("query_key", key_suffix=".png"),
     },
-    "HMCQU": {"stemi": Format("unique_id", 50, views=("A2C", "A4C")), VIEW: Format("unique_id")},
+    "HMCQU": {"stemi": TableFormat("unique_id", 50, views=("A2C", "A4C")), VIEW: TableFormat("unique_id")},
     "segRWMA": {
-        "rwma": Format("patient_id", 48 + 52 + 56, _PATIENT, views=("A2C", "A3C", "A4C"), by_view=True),
-        VIEW: Format("patient_view_id"),
+        "rwma": TableFormat(
+            "patient_id", 48 + 52 + 56, _PATIENT_PATTERN, views=("A2C", "A3C", "A4C"), has_file_per_view=True
+        ),
+        VIEW: TableFormat("patient_view_id"),
     },
-    "CardiacNet": {"ASD": Format("unique_id", 47), "PAH": Format("unique_id", 106), VIEW: Format("unique_id")},
+    "CardiacNet": {
+        "ASD": TableFormat("unique_id", 47),
+        "PAH": TableFormat("unique_id", 106),
+        VIEW: TableFormat("unique_id"),
+    },
 }
 """Folder of a data set → folder of a task → its table."""

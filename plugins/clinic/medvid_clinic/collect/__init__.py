@@ -1,1 +1,1 @@
-"""From a hospital export to a manifest: what each file is, whose study it belongs to, and its labels."""
+"""Build a manifest from a hospital's DICOM export: classify the files, group them into studies, and join labels."""

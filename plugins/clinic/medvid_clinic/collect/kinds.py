@@ -1,4 +1,4 @@
-"""What kind of object a DICOM file is: by its header and, since headers lie about colour, by its pixels."""
+"""Classify a DICOM file by its header. Colour Doppler is also detected in the pixels, since headers may omit it."""
 
 import itertools
 import math
@@ -15,9 +15,9 @@ from medvid_standard.formats import M_MODE, RENDERING, SPECTRAL, mode, mode_bits
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
-_STORAGE = "1.2.840.10008.5.1.4.1.1."
-_ULTRASOUND = ("3.1", "6.1", "3", "6")  # the last two are retired
-_CLASSES = {
+_STORAGE_UID_PREFIX = "1.2.840.10008.5.1.4.1.1."
+_ULTRASOUND_UID_SUFFIXES = ("3.1", "6.1", "3", "6")  # the last two are retired
+_KINDS_BY_UID_SUFFIX = {
     "6.2": ("3d", "a volume"),
     "7": ("capture", "a secondary capture, which may show names"),
     "88": ("report", "a structured report"),
@@ -25,80 +25,85 @@ _CLASSES = {
     "11": ("annotation", "a presentation state"),
     "66": ("annotation", "a segmentation or raw data"),
 }
-_FLAT = 1  # RegionSpatialFormat, PS3.3 C.8.5.5
-_TISSUE, _FLOW = 1, 2  # RegionDataType
+_REGION_2D = 1  # RegionSpatialFormat, PS3.3 C.8.5.5
+_TISSUE = 1  # RegionDataType
+_FLOW = 2  # RegionDataType
 _COLOUR_BITS = 0x110  # ImageType, PS3.3 C.8.5.6.1.1
-_MODES = {SPECTRAL: "spectral", M_MODE: "m-mode", RENDERING: "3d"}
+_KINDS_BY_MODE = {SPECTRAL: "spectral", M_MODE: "m-mode", RENDERING: "3d"}
 
 NOT_ULTRASOUND = "not ultrasound"
 
-_CHROMA, _CHANGE, _SIDE = 30, 8, 256
-COLOURED = 0.005
-"""A cine shows flow if its `flow_share` is larger."""
+_CHROMA_THRESHOLD = 30  # a pixel is coloured if max(RGB) - min(RGB) is larger
+_MOTION_THRESHOLD = 8  # a pixel moves if a channel varies over time by more
+_MAX_IMAGE_SIDE = 256  # larger images are subsampled
+MAX_B_MODE_FLOW_FRACTION = 0.005
+"""A cine counts as colour Doppler if `measure_flow_fraction` returns more than this."""
 
 
-def kind_of(dataset: Dataset, frames: int) -> tuple[str, str]:
-    """Return the kind of a file by its header, and the reason to leave it out: empty for a B-mode cine."""
+def classify_dicom(dataset: Dataset, frames: int) -> tuple[str, str]:
+    """Return the kind of a file by its header, and the reason to exclude it (empty for a B-mode cine)."""
     sop_class = str(dataset.get("SOPClassUID") or dataset.file_meta.get("MediaStorageSOPClassUID") or "")
     if sop_class == "1.2.840.10008.1.3.10":
         return "directory", "a DICOMDIR"
-    ending = sop_class.removeprefix(_STORAGE)
-    if known := _CLASSES.get(ending) or _CLASSES.get(ending.partition(".")[0]):
-        return known
+    suffix = sop_class.removeprefix(_STORAGE_UID_PREFIX)
+    if kind_and_reason := _KINDS_BY_UID_SUFFIX.get(suffix) or _KINDS_BY_UID_SUFFIX.get(suffix.partition(".")[0]):
+        return kind_and_reason
     if not sop_class and "Rows" not in dataset:
         return "damaged", "the header is incomplete"
-    if ending not in _ULTRASOUND and dataset.get("Modality") != "US":
+    if suffix not in _ULTRASOUND_UID_SUFFIXES and dataset.get("Modality") != "US":
         return "other modality", NOT_ULTRASOUND
-    return _ultrasound_kind(dataset, frames) if "Rows" in dataset else ("damaged", "it holds no image")
+    return _classify_ultrasound(dataset, frames) if "Rows" in dataset else ("damaged", "it holds no image")
 
 
-def _ultrasound_kind(dataset: Dataset, frames: int) -> tuple[str, str]:
-    if shown := mode(dataset):
-        return _MODES[shown], shown
+def _classify_ultrasound(dataset: Dataset, frames: int) -> tuple[str, str]:
+    if imaging_mode := mode(dataset):
+        return _KINDS_BY_MODE[imaging_mode], imaging_mode
     regions = list(dataset.get("SequenceOfUltrasoundRegions") or ())
-    written = dataset.get("ImageType") or ""
-    values = [*([written] if isinstance(written, str) else written), "", "", ""]
-    flow = any(region.get("RegionDataType") == _FLOW for region in regions)
-    tests = (
+    image_type = dataset.get("ImageType") or ""
+    values = [*([image_type] if isinstance(image_type, str) else image_type), "", "", ""]
+    has_flow_region = any(region.get("RegionDataType") == _FLOW for region in regions)
+    rules = (
         (frames < 2, "still", "one frame"),
         (values[2] == "INVALID", "invalid", "the machine marked it as invalid"),
-        (flow or mode_bits(dataset) & _COLOUR_BITS, "colour", "colour Doppler, by its header"),
-        (_side_by_side(regions), "colour", "two sectors side by side"),
+        (has_flow_region or mode_bits(dataset) & _COLOUR_BITS, "colour", "colour Doppler, by its header"),
+        (_has_side_by_side_regions(regions), "colour", "two sectors side by side"),
     )
-    return next(((kind, reason) for found, kind, reason in tests if found), ("cine", ""))
+    return next(((kind, reason) for applies, kind, reason in rules if applies), ("cine", ""))
 
 
-def _side_by_side(regions: list[Dataset]) -> bool:
+def _has_side_by_side_regions(regions: list[Dataset]) -> bool:
     """Whether one region of tissue ends before another begins."""
     spans = [
         numbers([region.get("RegionLocationMinX0"), region.get("RegionLocationMaxX1")])
         for region in regions
-        if (region.get("RegionSpatialFormat"), region.get("RegionDataType")) == (_FLAT, _TISSUE)
+        if (region.get("RegionSpatialFormat"), region.get("RegionDataType")) == (_REGION_2D, _TISSUE)
     ]
     return any(a[0] < a[1] <= b[0] < b[1] for a, b in itertools.permutations(filter(None, spans), 2))
 
 
-def flow_share(images: Array) -> float:
-    """Return the share of the sector, 0 to 1, that shows colour flow in at least half of the frames, uint8 [T,H,W,3].
+def measure_flow_fraction(images: Array) -> float:
+    """Return the fraction of the sector that shows colour flow in at least half of the frames, uint8 [T,H,W,3].
 
-    A pixel is coloured if max(RGB) - min(RGB) exceeds 30 once the tint of the grey palette is taken off. Coloured
-    logos do not count because they stand still, and ECG traces because they are thin.
+    A pixel is coloured if max(RGB) - min(RGB) exceeds 30 after the tint of the grey palette is subtracted. Coloured
+    logos are ignored because they do not move, and ECG traces because a morphological opening removes thin lines.
     """
-    step = math.ceil(max(images.shape[1:3]) / _SIDE)
-    red, green, blue = rgb = np.moveaxis(images[:, ::step, ::step], -1, 0).astype(np.float32, order="C")
-    bright = rgb.max(0)
-    if (bright - rgb.min(0)).max() <= _CHROMA:
+    step = math.ceil(max(images.shape[1:3]) / _MAX_IMAGE_SIDE)
+    rgb = np.moveaxis(images[:, ::step, ::step], -1, 0).astype(np.float32, order="C")
+    red, green, blue = rgb
+    brightness = rgb.max(0)
+    if (brightness - rgb.min(0)).max() <= _CHROMA_THRESHOLD:
         return 0.0
     grey = (red + green + blue) / 3
     sector = sector_of(grey)
     if sector is None:
         sector = np.ones(grey.shape[1:], bool)
-    chroma, lit = rgb - grey, sector & (bright > _CHROMA)
-    tint = np.median(chroma[:, lit] / bright[lit], axis=1) if lit.any() else np.zeros(3)
+    chroma = rgb - grey
+    lit = sector & (brightness > _CHROMA_THRESHOLD)
+    tint = np.median(chroma[:, lit] / brightness[lit], axis=1) if lit.any() else np.zeros(3)
     # a palette keeps its hue, but its saturation varies with brightness: allow up to twice the usual one
-    amount = np.clip(np.tensordot(tint, chroma, 1) / max(float(tint @ tint), 1e-9), 0, 2 * bright)
-    coloured = np.ptp(chroma - np.multiply.outer(tint, amount), axis=0) > _CHROMA
-    coloured &= sector & (np.ptp(rgb, axis=1).max(0) > _CHANGE)
+    amount = np.clip(np.tensordot(tint, chroma, 1) / max(float(tint @ tint), 1e-9), 0, 2 * brightness)
+    coloured = np.ptp(chroma - np.multiply.outer(tint, amount), axis=0) > _CHROMA_THRESHOLD
+    coloured &= sector & (np.ptp(rgb, axis=1).max(0) > _MOTION_THRESHOLD)
     kernel = np.ones((3, 3), np.uint8)
     counts = [cv2.morphologyEx(frame, cv2.MORPH_OPEN, kernel).sum() for frame in coloured.view(np.uint8)]
     return float(statistics.median_high(counts) / sector.sum())

@@ -1,7 +1,7 @@
-"""The user's table of labels. Errors name rows and columns, never an id.
+"""Read the user's table of labels, and join it to the files of an export. Errors name rows and columns, never an id.
 
-An id may have lost its leading zeros, if it fits only one patient and no other id has kept them. If the table has the
-column ``split``, cines without a value in it are left out.
+Spreadsheets strip leading zeros. An id without them still matches, provided that it fits only one patient and no
+other id has kept its zeros. If the table has the column ``split``, cines without a value in it are excluded.
 """
 
 import contextlib
@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from medvid.formatting import counted
-from medvid_clinic.collect.records import LOOSE, hidden
-from medvid_clinic.collect.studies import File
-from medvid_clinic.measurements import quantity_named
+from medvid_clinic.collect.records import LOOSE_PREFIX, hash_join_key
+from medvid_clinic.collect.studies import ExportFile
+from medvid_clinic.measurements import find_quantity
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few, quoted
 from medvid_core.remarks import Note
 from medvid_standard.tables import (
@@ -31,8 +31,8 @@ from medvid_standard.tables import (
     strip_decimal_zeros,
 )
 
-_EXAMS = ("study", "exam", "examination", "echo", "tte", "scan", "acquisition", "visit", "procedure")
-_KEYS = {
+_EXAM_SYNONYMS = ("study", "exam", "examination", "echo", "tte", "scan", "acquisition", "visit", "procedure")
+_JOIN_COLUMN_NAMES = {
     "file": ("file", "filename", "path", "filepath"),
     "uid": ("studyinstanceuid", "studyuid"),
     "accession": ("accessionnumber", "accession", "accessionno", "accessionnr", "accno", "accnumber"),
@@ -47,92 +47,102 @@ _KEYS = {
         "patientmrn",
     ),
     "date": (
-        *(name for exam in _EXAMS for name in (f"{exam}date", f"dateof{exam}", f"{exam}datetime")),
+        *(name for exam in _EXAM_SYNONYMS for name in (f"{exam}date", f"dateof{exam}", f"{exam}datetime")),
         *("untersuchungsdatum", "date", "datum"),
     ),
     "study": ("studyid",),
 }
-"""What a row can be joined on, the best first → names of such a column."""
+"""Kind of join key → the usual names of its column. The most specific kind comes first."""
 
-_IDS = ("accession", "patient")
-_COPIED = ("label", "anomaly", "split", "view", "stratum")
-_RESERVED = ("file", "cine", "case_id", "group_id", "study_id", "visit_time")
+_ID_KINDS = ("accession", "patient")
+_DEFAULT_LABEL_COLUMNS = ("label", "anomaly", "split", "view", "stratum")
+_RESERVED_COLUMNS = ("file", "cine", "case_id", "group_id", "study_id", "visit_time")
 
 Key = tuple[str, ...]
 Cells = dict[str, str]
 
 
 @dataclass(frozen=True)
-class Labels:
+class LabelTable:
     """A table of labels.
 
     Attributes:
-        table: its file.
-        on: what it is joined on → the column that holds it.
+        table: the path of the file.
+        on: kind of join key → the column that holds it.
         columns: column of the manifest → column of the table.
-        others: the columns that are not used.
-        rows: hidden key → number and cells of each row with that key.
-        loose: key → the key that ignores case and leading zeros.
-        padded: whether any id begins with a zero, so that no spreadsheet has removed them.
-        notes: remarks on the table.
+        unused_columns: the columns that are neither join keys nor labels.
+        rows: join key, with hashed ids → the row number and cells of each row with that key.
+        loose_keys: join key → the same key, ignoring case and leading zeros.
+        has_leading_zeros: whether any id begins with a zero, which shows that no spreadsheet has stripped them.
+        notes: messages for the user about the table.
     """
 
     table: Path
     on: dict[str, str]
     columns: dict[str, str]
-    others: list[str]
+    unused_columns: list[str]
     rows: dict[Key, list[tuple[int, Cells]]]
-    loose: dict[Key, Key] = field(default_factory=dict)
-    padded: bool = False
+    loose_keys: dict[Key, Key] = field(default_factory=dict)
+    has_leading_zeros: bool = False
     notes: list[Note] = field(default_factory=list)
 
 
-def read_labels(table: Path, on: Sequence[str] = (), columns: Sequence[str] = ()) -> Labels:
+def read_labels(table: Path, on: Sequence[str] = (), columns: Sequence[str] = ()) -> LabelTable:
     """Read a table with a row per study, patient or file.
 
     Args:
         table: a table in any format that `open_table` reads.
-        on: words ``KIND`` or ``KIND=COLUMN``; default: the best kind that has a column.
-        columns: words ``COLUMN`` or ``NAME=COLUMN``; default: known labels and measurements, as others may hold names.
+        on: the arguments of ``--on``, ``KIND`` or ``KIND=COLUMN``; default: the best kind that has a column.
+        columns: the arguments of ``--columns``, ``COLUMN`` or ``NAME=COLUMN``; default: only known labels and
+            measurements, since other columns may hold patients' names.
 
     Raises:
-        DataError: a column is missing or a cell is unreadable. ConfigError: a word does not fit.
+        DataError: a column is missing or a cell is unreadable.
+        ConfigError: an argument is invalid.
     """
-    named = [word.partition("=")[2] for word in on if "=" in word]
+    explicit_columns = [argument.partition("=")[2] for argument in on if "=" in argument]
     header = open_table(
         table,
         (),
-        {kind: names for kind, names in _KEYS.items() if kind != "date"} | {name: (name,) for name in named},
+        {kind: names for kind, names in _JOIN_COLUMN_NAMES.items() if kind != "date"}
+        | {name: (name,) for name in explicit_columns},
         literal=True,
     ).header
-    if not (keys := _keys(header, on)):
+    if not (keys := _find_join_columns(header, on)):
         raise DataError(
             f"{table} has no column for {' and '.join(on) or 'StudyInstanceUID, AccessionNumber, PatientID or file'}. "
-            f"Say which column names the study, as in --on accession=COLUMN; kinds: {', '.join(_KEYS)}."
+            f"Say which column names the study, as in --on accession=COLUMN; kinds: {', '.join(_JOIN_COLUMN_NAMES)}."
         )
-    copied = _columns(table, header, columns)
-    taken = (*keys.values(), *copied.values())
-    read = open_table(table, taken)
-    ids = {kind: _ids(kind, read.column(column)) for kind, column in keys.items()}
-    values = {name: _values(name, read.column(column)) for name, column in copied.items()}
-    rows, loose = defaultdict(list), {}
-    for number, _ in read.rows:
-        texts = {kind: of_kind.get(number, "") for kind, of_kind in ids.items()}
-        key = tuple(_hidden(kind, text) for kind, text in texts.items())
-        loose[key] = tuple(_hidden(kind, id_key(text) if kind in _IDS else text) for kind, text in texts.items())
-        rows[key].append((number, {name: of_name.get(number, "") for name, of_name in values.items()}))
-    padded = any(re.fullmatch(r"0\d+", text) for kind in _IDS for text in ids.get(kind, {}).values())
-    others = [name for name in header if name not in taken]
-    notes = [*read.notes, *(_dates_ignored(read, others) if list(keys) == ["patient"] else ())]
-    return Labels(table, keys, copied, others, dict(rows), loose, padded, notes)
+    label_columns = _select_label_columns(table, header, columns)
+    used_columns = (*keys.values(), *label_columns.values())
+    contents = open_table(table, used_columns)
+    ids = {kind: _read_ids(kind, contents.column(column)) for kind, column in keys.items()}
+    values = {name: _read_values(name, contents.column(column)) for name, column in label_columns.items()}
+    rows = defaultdict(list)
+    loose_keys = {}
+    for row_number, _ in contents.rows:
+        texts = {kind: ids_by_row.get(row_number, "") for kind, ids_by_row in ids.items()}
+        key = tuple(_hash_if_identifying(kind, text) for kind, text in texts.items())
+        loose_keys[key] = tuple(
+            _hash_if_identifying(kind, id_key(text) if kind in _ID_KINDS else text) for kind, text in texts.items()
+        )
+        rows[key].append(
+            (row_number, {name: values_by_row.get(row_number, "") for name, values_by_row in values.items()})
+        )
+    has_leading_zeros = any(re.fullmatch(r"0\d+", text) for kind in _ID_KINDS for text in ids.get(kind, {}).values())
+    unused_columns = [name for name in header if name not in used_columns]
+    notes = list(contents.notes)
+    if list(keys) == ["patient"]:
+        notes.extend(_warn_of_ignored_dates(contents, unused_columns))
+    return LabelTable(table, keys, label_columns, unused_columns, dict(rows), loose_keys, has_leading_zeros, notes)
 
 
-def _dates_ignored(table: Table, others: Sequence[str]) -> list[str]:
+def _warn_of_ignored_dates(table: Table, unused_columns: Sequence[str]) -> list[str]:
     """Return a note if rows are joined on the patient alone although a column may hold the day of the study."""
-    for name in others:
+    for name in unused_columns:
         cells = [row[name] for _, row in table.rows[:20] if row.get(name)]
-        dated = re.search("date|datum", column_key(name)) or (cells and all(map(readings, cells)))
-        if dated and not re.search("birth|born|dob|geb|naiss", column_key(name)):
+        is_date_column = re.search("date|datum", column_key(name)) or (cells and all(map(readings, cells)))
+        if is_date_column and not re.search("birth|born|dob|geb|naiss", column_key(name)):
             return [
                 "dates were not compared: a row labels every study of its patient, whatever its date. If "
                 f"{name} is the day of the study, add --on patient {quoted(f'date={name}')}"
@@ -140,105 +150,113 @@ def _dates_ignored(table: Table, others: Sequence[str]) -> list[str]:
     return []
 
 
-def _find(header: Sequence[str], names: Sequence[str]) -> str:
-    """The column with the first of these names, however it is spelt; empty without one."""
+def _find_column(header: Sequence[str], names: Sequence[str]) -> str:
+    """Return the column that matches one of the names, ignoring its spelling; empty if there is none."""
     return names[0] if names[0] in header else next(iter(Header(header).matches(names)), "")
 
 
-def _keys(header: Sequence[str], on: Sequence[str]) -> dict[str, str]:
-    """The columns to join on, by kind; empty if the line lacks them."""
+def _find_join_columns(header: Sequence[str], on: Sequence[str]) -> dict[str, str]:
+    """Return the columns to join on, by kind of key; empty if the header lacks one of them."""
     if not on:
-        found = [kind for kind, names in _KEYS.items() if _find(header, names)]
-        on = [kind for kind in found if kind != "date"][:1]
-        on += ["date"] if on == ["patient"] and "date" in found else []
+        available = [kind for kind, names in _JOIN_COLUMN_NAMES.items() if _find_column(header, names)]
+        on = [kind for kind in available if kind != "date"][:1]
+        if on == ["patient"] and "date" in available:
+            on = ["patient", "date"]
     keys = {}
-    for kind, _, column in (word.partition("=") for word in on):
-        if kind not in _KEYS:
-            raise ConfigError(f"--on {kind}: write KIND or KIND=COLUMN, where KIND is one of {', '.join(_KEYS)}.")
-        keys[kind] = _find(header, [column] if column else _KEYS[kind])
+    for argument in on:
+        kind, _, column = argument.partition("=")
+        if kind not in _JOIN_COLUMN_NAMES:
+            raise ConfigError(
+                f"--on {kind}: write KIND or KIND=COLUMN, where KIND is one of {', '.join(_JOIN_COLUMN_NAMES)}."
+            )
+        keys[kind] = _find_column(header, [column] if column else _JOIN_COLUMN_NAMES[kind])
     return keys if all(keys.values()) else {}
 
 
-def _usual_name(column: str) -> str:
-    """What the manifest calls a column; empty if it knows no such label."""
-    quantity = quantity_named(column)
-    return quantity.name if quantity else _find(_COPIED, [column])
+def _get_manifest_name(column: str) -> str:
+    """Return the manifest's name for a column; empty if it is no known label or measurement."""
+    quantity = find_quantity(column)
+    return quantity.name if quantity else _find_column(_DEFAULT_LABEL_COLUMNS, [column])
 
 
-def _columns(table: Path, header: Sequence[str], words: Sequence[str]) -> dict[str, str]:
-    found: dict[str, str] = {}
+def _select_label_columns(table: Path, header: Sequence[str], arguments: Sequence[str]) -> dict[str, str]:
+    """Return the columns to copy, as name in the manifest → name in the table."""
+    columns: dict[str, str] = {}
     listing = f"Columns found: {few(header, 40)}."
-    for word in words or filter(_usual_name, header):
-        name, _, wanted = word.rpartition("=")
-        if not (column := _find(header, [wanted])):
+    for argument in arguments or filter(_get_manifest_name, header):
+        name, _, wanted = argument.rpartition("=")
+        if not (column := _find_column(header, [wanted])):
             raise DataError(f"{table} has no column {wanted!r}.{did_you_mean(wanted, header)} {listing}")
-        name = name or _usual_name(column) or re.sub(r"\W+", "_", column).strip("_")
-        if name.lower() in _RESERVED or name in found:
+        name = name or _get_manifest_name(column) or re.sub(r"\W+", "_", column).strip("_")
+        if name.lower() in _RESERVED_COLUMNS or name in columns:
             raise ConfigError(
                 f"{table}: {column!r} would be a second column {name} in the manifest. Choose or rename columns with "
                 "--columns NAME=COLUMN."
             )
-        found[name] = column
-    if not found:
+        columns[name] = column
+    if not columns:
         raise DataError(
             f"{table} has no column label and no known measurement. Name what to copy: --columns label=COLUMN for "
             f"classes, --columns COLUMN for numbers. {listing}"
         )
-    return found
+    return columns
 
 
-def _path(text: str) -> str:
+def _normalise_path(text: str) -> str:
     return unicodedata.normalize("NFC", text).replace("\\", "/").removeprefix("./")
 
 
-def _ids(kind: str, column: TableColumn) -> dict[int, str]:
-    """The cells of a column to join on, as the export would spell them."""
+def _read_ids(kind: str, column: TableColumn) -> dict[int, str]:
+    """Return the cells of a join column by row number, normalised to the spelling of the export."""
     if kind == "date":
         return {number: str(moment.date()) for number, moment in column.dates().items()}
     column.check_ids()
-    spell = _path if kind == "file" else str if kind == "study" else strip_decimal_zeros
-    return {number: spell(text) for number, text in column.texts.items()}
+    if kind == "study":
+        return dict(column.texts)
+    normalise = _normalise_path if kind == "file" else strip_decimal_zeros
+    return {number: normalise(text) for number, text in column.texts.items()}
 
 
-def _hidden(kind: str, text: str) -> str:
-    return hidden(text) if text and kind not in ("file", "study") else text
+def _hash_if_identifying(kind: str, text: str) -> str:
+    return hash_join_key(text) if text and kind not in ("file", "study") else text
 
 
-def _values(name: str, column: TableColumn) -> dict[int, str]:
-    """The cells as the manifest reads them: decimals with a point, a measurement without its unit."""
-    if quantity := quantity_named(name):
+def _read_values(name: str, column: TableColumn) -> dict[int, str]:
+    """Return the cells of a label column by row number, with decimal points and without units."""
+    if quantity := find_quantity(name):
         values = measurements(column, quantity.name, quantity.unit)
         return {number: f"{value:.10g}" for number, value in values.items()}
-    if name not in _COPIED and any("," in text for text in column.texts.values()):
-        with contextlib.suppress(DataError):  # it holds text, or the manifest will name the cell
+    if name not in _DEFAULT_LABEL_COLUMNS and any("," in text for text in column.texts.values()):
+        with contextlib.suppress(DataError):  # not numeric: if it should be, reading the manifest reports the cell
             return {number: f"{value:.10g}" for number, value in column.numbers().items()}
     texts = {number: unicodedata.normalize("NFKC", text) for number, text in column.texts.items()}
     if name != "label":
         return texts
-    meant = column.classes(texts=list(texts.values()))
-    return {number: meant[text] for number, text in texts.items()}
+    class_names = column.classes(texts=list(texts.values()))
+    return {number: class_names[text] for number, text in texts.items()}
 
 
-def join(labels: Labels, files: Sequence[File]) -> tuple[dict[str, Cells], list[Note]]:
-    """Return the cells of each used file that has a row, by its path, and remarks.
+def join_labels(labels: LabelTable, files: Sequence[ExportFile]) -> tuple[dict[str, Cells], list[Note]]:
+    """Return the label cells of each used file that matches a row, by path, and notes on the join.
 
-    A row fits a study if it fits any of its files.
+    Labels apply to a unit: a file if the table is joined on files, and otherwise a study. A row matches a study if it
+    matches any of its files.
 
     Raises:
         DataError: no row fits, rows contradict each other, or an id stands for several patients.
     """
-    owners: dict[Key, dict[str, str]] = defaultdict(dict)  # key → study or file → patient
+    units_by_key: dict[Key, dict[str, str]] = defaultdict(dict)  # key → study or file → patient
 
-    def unit(file: File) -> str:
+    def get_unit(file: ExportFile) -> str:
         return (file.copy_of or file.name) if "file" in labels.on else file.study
 
-    keyed = [(file, *_keys_of(file, labels)) for file in files]
-    fitting, notes = _fitting(labels, {key: (loose, file.group) for file, key, loose in keyed if all(key)})
-    for file, key, _ in keyed:
-        for row_key in fitting.get(key, ()):
-            owners[row_key][unit(file)] = file.group
+    file_keys = [(file, *_build_file_keys(file, labels)) for file in files]
+    row_keys, notes = _match_keys(labels, {key: (loose, file.group) for file, key, loose in file_keys if all(key)})
+    for file, key, _ in file_keys:
+        for row_key in row_keys.get(key, ()):
+            units_by_key[row_key][get_unit(file)] = file.group
     rows: dict[str, list[tuple[int, Cells]]] = defaultdict(list)
-    for key, units in owners.items():
+    for key, units in units_by_key.items():
         if (patients := len(set(units.values()))) > 1:
             raise DataError(
                 f"{labels.table}, row {labels.rows[key][0][0]} fits {patients} patients. Remove the row, or join on "
@@ -246,90 +264,108 @@ def join(labels: Labels, files: Sequence[File]) -> tuple[dict[str, Cells], list[
             )
         for name in units:
             rows[name] += labels.rows[key]
-    cells = {name: _merged(labels, mine) for name, mine in rows.items()}
-    found = {file.name: cells[unit(file)] for file in files if not file.reason and unit(file) in cells}
-    if not found:
+    cells = {name: _merge_rows(labels, unit_rows) for name, unit_rows in rows.items()}
+    cells_by_path = {file.name: cells[get_unit(file)] for file in files if not file.reason and get_unit(file) in cells}
+    if not cells_by_path:
         raise DataError(
             f"No row of {labels.table} fits a usable cine by {' and '.join(labels.on.values())}. Ids must match, "
             "and an anonymised export has new ones. Choose another column with "
             "--on KIND=COLUMN."
         )
-    return found, [*_remarks(labels, owners, [key for _, key, _ in keyed]), *notes, *map(str, labels.notes)]
+    return cells_by_path, [
+        *_describe_join(labels, units_by_key, [key for _, key, _ in file_keys]),
+        *notes,
+        *map(str, labels.notes),
+    ]
 
 
-def _keys_of(file: File, labels: Labels) -> tuple[Key, Key]:
-    """The key of a file, and the one that ignores case and leading zeros."""
-    ids = {**file.record.ids, "study": file.study, "file": _path(file.name)}
+def _build_file_keys(file: ExportFile, labels: LabelTable) -> tuple[Key, Key]:
+    """Return the exact join key of a file, and its loose key, which ignores case and leading zeros."""
+    ids = {**file.record.ids, "study": file.study, "file": _normalise_path(file.name)}
     return (
         tuple(ids.get(kind, "") for kind in labels.on),
-        tuple(ids.get(LOOSE + kind if kind in _IDS else kind, "") for kind in labels.on),
+        tuple(ids.get(LOOSE_PREFIX + kind if kind in _ID_KINDS else kind, "") for kind in labels.on),
     )
 
 
-def _fitting(labels: Labels, export: Mapping[Key, tuple[Key, str]]) -> tuple[dict[Key, list[Key]], list[str]]:
-    """The keys of the rows that fit each key of the export (given with its loose key and patient), and remarks.
+def _match_keys(labels: LabelTable, export: Mapping[Key, tuple[Key, str]]) -> tuple[dict[Key, list[Key]], list[str]]:
+    """Return the matching row keys for each key of the export, and notes on inexact matches.
 
-    Ids that differ in case or leading zeros fit if only one patient comes into question, unless the table
-    shows that it spells ids as the export does, zeros included.
+    ``export`` maps each exact key to its loose key and patient. Ids that differ in case or leading zeros match if
+    there is only one candidate patient, unless the table evidently spells ids as the export does, zeros included.
 
     Raises:
         DataError: the table has no leading zeros, and the export has ids that differ only in these.
     """
-    alike: dict[Key, list[Key]] = defaultdict(list)
+    keys_by_loose_key: dict[Key, list[Key]] = defaultdict(list)
     for key, (loose, _) in export.items():
-        alike[loose].append(key)
-    faithful = labels.padded and any(key in export for key in labels.rows)
-    fitting: dict[Key, list[Key]] = defaultdict(list)
-    joined, apart = [], []
+        keys_by_loose_key[loose].append(key)
+    has_exact_ids = labels.has_leading_zeros and any(key in export for key in labels.rows)
+    row_keys: dict[Key, list[Key]] = defaultdict(list)
+    joined_rows = []
+    unjoined_rows = []
     for key, rows in labels.rows.items():
-        candidates = alike.get(labels.loose.get(key, key), [])
-        patients = {export[each][1] for each in candidates}
-        if len(patients) > 1 and not faithful and not all(each in labels.rows for each in candidates):
+        candidates = keys_by_loose_key.get(labels.loose_keys.get(key, key), [])
+        patients = {export[candidate][1] for candidate in candidates}
+        if len(patients) > 1 and not has_exact_ids and not all(candidate in labels.rows for candidate in candidates):
             raise DataError(
                 f"{labels.table}, row {rows[0][0]} fits {len(patients)} patients whose ids differ only in case or "
                 "leading zeros. Export the table again with the ids as text, or join on another column with --on."
             )
         if key in export:
-            fitting[key].append(key)
-        elif len(patients) == 1 and not faithful:
-            for each in candidates:
-                fitting[each].append(key)
-            joined += [number for number, _ in rows]
+            row_keys[key].append(key)
+        elif len(patients) == 1 and not has_exact_ids:
+            for candidate in candidates:
+                row_keys[candidate].append(key)
+            joined_rows += [number for number, _ in rows]
         elif candidates:
-            apart += [number for number, _ in rows]
-    told = ((joined, "they were joined"), (apart, "they were not joined, since other rows keep their zeros"))
-    return fitting, [
+            unjoined_rows += [number for number, _ in rows]
+    outcomes = (
+        (joined_rows, "they were joined"),
+        (unjoined_rows, "they were not joined, since other rows keep their zeros"),
+    )
+    return row_keys, [
         f"ids in {rows_named(rows)} of the table differ from the export's only in case or leading zeros: {outcome}"
-        for rows, outcome in told
+        for rows, outcome in outcomes
         if rows
     ]
 
 
-def _merged(labels: Labels, rows: Sequence[tuple[int, Cells]]) -> Cells:
-    found: dict[str, tuple[int, str]] = {}
+def _merge_rows(labels: LabelTable, rows: Sequence[tuple[int, Cells]]) -> Cells:
+    """Merge the rows that label the same unit. DataError: two non-empty cells disagree."""
+    first_cells: dict[str, tuple[int, str]] = {}
     for number, cells in rows:
         for name, cell in cells.items():
-            if cell and found.setdefault(name, (number, cell))[1] != cell:
+            if cell and first_cells.setdefault(name, (number, cell))[1] != cell:
                 raise DataError(
-                    f"{labels.table}: rows {found[name][0]} and {number} fit the same cines but differ in "
+                    f"{labels.table}: rows {first_cells[name][0]} and {number} fit the same cines but differ in "
                     f"{labels.columns[name]}. Remove one, or tell them apart, as in --on patient date=COLUMN."
                 )
-    return {name: cell for name, (_, cell) in found.items()}
+    return {name: cell for name, (_, cell) in first_cells.items()}
 
 
-def _remarks(labels: Labels, owners: Mapping[Key, Mapping[str, str]], export: Sequence[Key]) -> list[str]:
+def _describe_join(
+    labels: LabelTable, units_by_key: Mapping[Key, Mapping[str, str]], export: Sequence[Key]
+) -> list[str]:
+    """Return notes on unmatched rows, rows that label several studies, and unused columns."""
     notes = [f"labels joined on {' and '.join(labels.on.values())}"]
-    if lost := sorted(number for key, rows in labels.rows.items() if key not in owners for number, _ in rows):
-        which = few([str(number) for number in lost])
-        notes.append(f"no file fits {counted(len(lost), 'row')} of the table ({which})")
+    if unmatched_rows := sorted(
+        number for key, rows in labels.rows.items() if key not in units_by_key for number, _ in rows
+    ):
+        row_list = few([str(number) for number in unmatched_rows])
+        notes.append(f"no file fits {counted(len(unmatched_rows), 'row')} of the table ({row_list})")
     if list(labels.on) == ["patient", "date"]:
         patients = {patient for patient, _ in export if patient}
-        if late := [
-            n for key, rows in labels.rows.items() if key not in owners and key[0] in patients for n, _ in rows
-        ]:
-            notes.append(f"the export has the patient of {rows_named(late)}, but no study of that day")
-    if several := sum(len(units) > 1 for units in owners.values()):
-        notes.append(f"several studies of a patient share the labels of {counted(several, 'row')}")
-    if labels.others:
-        notes.append(f"not copied (see --columns): {few(labels.others, 40)}")
+        wrong_day_rows = [
+            number
+            for key, rows in labels.rows.items()
+            if key not in units_by_key and key[0] in patients
+            for number, _ in rows
+        ]
+        if wrong_day_rows:
+            notes.append(f"the export has the patient of {rows_named(wrong_day_rows)}, but no study of that day")
+    if num_shared_rows := sum(len(units) > 1 for units in units_by_key.values()):
+        notes.append(f"several studies of a patient share the labels of {counted(num_shared_rows, 'row')}")
+    if labels.unused_columns:
+        notes.append(f"not copied (see --columns): {few(labels.unused_columns, 40)}")
     return notes

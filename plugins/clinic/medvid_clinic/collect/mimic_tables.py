@@ -1,4 +1,4 @@
-"""The three tables of MIMIC-IV-ECHO, and the numbers in its reports."""
+"""Read the three tables of MIMIC-IV-ECHO, and the measurements in its reports."""
 
 import csv
 import gzip
@@ -13,7 +13,9 @@ from statistics import fmean
 from medvid_core.errors import DataError
 from medvid_standard.formats import numbers
 
-RECORDS, STUDIES, MEASUREMENTS = "echo-record-list", "echo-study-list", "structured-measurement"
+RECORDS = "echo-record-list"
+STUDIES = "echo-study-list"
+MEASUREMENTS = "structured-measurement"
 
 FIELDS = {
     "ejection_fraction": ("rest_biplane_lvef", "rest_lvef", "biplane_lvef", "lvef_3d", "lvef lvef_upper"),
@@ -25,13 +27,14 @@ FIELDS = {
     "lvpwd": ("inf_lat_thickness",),
     "la_volume": ("la_vol",),
 }
-"""medvid's name of a number → the fields that hold it, the best first. Two fields are the ends of a range."""
+"""Measurement → the report fields that hold it, in order of preference. Two fields in one string are a range."""
 
-_WALLS, _THICKEST_CM = ("septal_thickness", "inf_lat_thickness"), 3
-_PLAUSIBLE: dict[str, tuple[float, float]] = {
+_WALL_FIELDS = ("septal_thickness", "inf_lat_thickness")
+_MAX_WALL_CM = 3  # larger wall thicknesses were entered in mm
+_PLAUSIBLE_RANGES: dict[str, tuple[float, float]] = {
     **dict.fromkeys(" ".join(FIELDS["ejection_fraction"]).split(), (5, 90)),
     **dict.fromkeys((*FIELDS["edv"], *FIELDS["esv"]), (1, 1000)),
-    **dict.fromkeys(_WALLS, (0.2, 5)),
+    **dict.fromkeys(_WALL_FIELDS, (0.2, 5)),
     "lvedd": (2, 10),
     "lvesd": (0.8, 9),
     "la_vol": (5, 400),
@@ -44,12 +47,13 @@ _PLAUSIBLE: dict[str, tuple[float, float]] = {
 
 
 def find_table(root: Path, name: str) -> Path | None:
-    """Return a table: with ``-`` or ``_`` in its name, zipped or not, in the folder or in ``meta`` below it."""
-    ways = itertools.product(("", "meta"), (name, name.replace("-", "_")), (".csv", ".csv.gz"))
-    return next((path for folder, stem, ending in ways if (path := root / folder / f"{stem}{ending}").is_file()), None)
+    """Return the path of a table, with ``-`` or ``_`` in its name, gzipped or not, in ``root`` or ``root/meta``."""
+    variants = itertools.product(("", "meta"), (name, name.replace("-", "_")), (".csv", ".csv.gz"))
+    paths = (root / folder / f"{stem}{suffix}" for folder, stem, suffix in variants)
+    return next((path for path in paths if path.is_file()), None)
 
 
-def rows_of(root: Path, name: str, *columns: str) -> Iterator[tuple[str, ...]]:
+def iterate_rows(root: Path, name: str, *columns: str) -> Iterator[tuple[str, ...]]:
     """Yield two or more columns of a table, by name. It is streamed, since it may have millions of rows.
 
     Raises:
@@ -59,8 +63,10 @@ def rows_of(root: Path, name: str, *columns: str) -> Iterator[tuple[str, ...]]:
         raise DataError(f"{root} has no {name}.csv or {name}.csv.gz. Download it from MIMIC-IV-ECHO 1.0 or later.")
     try:
         with (gzip.open if path.suffix == ".gz" else open)(path, "rt", encoding="utf-8-sig", newline="") as file:
-            first = next(file, "")
-            lines = csv.reader(itertools.chain([first], file), delimiter=max(",;\t", key=first.count), strict=True)
+            header_line = next(file, "")
+            lines = csv.reader(
+                itertools.chain([header_line], file), delimiter=max(",;\t", key=header_line.count), strict=True
+            )
             header = [column.strip().lower() for column in next(lines, [])]
             if absent := [column for column in columns if column not in header]:
                 raise DataError(
@@ -72,19 +78,22 @@ def rows_of(root: Path, name: str, *columns: str) -> Iterator[tuple[str, ...]]:
         raise DataError(f"{path} is cut off or damaged. Download it again.") from error
 
 
-def number_of(report: Mapping[str, str], name: str) -> tuple[float | None, str]:
-    """Return a number of a report, by a key of `FIELDS` or a field's own name, and its field or why there is none."""
-    why = "not filled in"
+def get_measurement(report: Mapping[str, str], name: str) -> tuple[float | None, str]:
+    """Return a measurement and the field that it came from, or None and the reason why it is missing.
+
+    ``name`` is a key of `FIELDS`, or the name of a report field.
+    """
+    reason = "not filled in"
     for source in FIELDS.get(name, (name,)):
         fields = [field for field in source.split() if field in report]
-        if values := [value for field in fields for value in _plausible(field, report[field])]:
+        if values := [value for field in fields for value in _parse_plausible_values(field, report[field])]:
             return fmean(values), f"from {source.split()[0]}"
         if fields:
-            why = "implausible or not a number"
-    return None, why
+            reason = "implausible or not a number"
+    return None, reason
 
 
-def _plausible(field: str, text: str) -> list[float]:
-    low, high = _PLAUSIBLE.get(field, (-math.inf, math.inf))
-    in_cm = [value / 10 if field in _WALLS and value > _THICKEST_CM else value for value in numbers(text)]  # some: mm
+def _parse_plausible_values(field: str, text: str) -> list[float]:
+    low, high = _PLAUSIBLE_RANGES.get(field, (-math.inf, math.inf))
+    in_cm = [value / 10 if field in _WALL_FIELDS and value > _MAX_WALL_CM else value for value in numbers(text)]
     return [value for value in in_cm if low <= value <= high]

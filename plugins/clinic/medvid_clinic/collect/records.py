@@ -1,4 +1,4 @@
-"""Read one file into a record, which holds no name, id, path or date and can therefore be cached."""
+"""Summarise one file of an export as a `Record`, which holds no name, id, path or date and can therefore be cached."""
 
 import datetime
 import hashlib
@@ -11,7 +11,7 @@ import numpy as np
 
 from medvid.cohort.pseudonyms import pseudonym
 from medvid_clinic.collect import kinds
-from medvid_clinic.collect.reports import Measured, measurements
+from medvid_clinic.collect.reports import ReportMeasurement, extract_measurements
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Region
 from medvid_core.data.readers import read_images
@@ -25,44 +25,47 @@ if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
 VERSION = 5
-"""Raise it when a file would get another record, so that caches are not used."""
+"""Version of the cache. Increase it whenever the same file would get a different record."""
 
-IDS = {"uid": "StudyInstanceUID", "accession": "AccessionNumber", "patient": "PatientID"}
-"""Elements by which a table can name a study."""
+ID_ELEMENTS = {"uid": "StudyInstanceUID", "accession": "AccessionNumber", "patient": "PatientID"}
+"""Kind of join key → the DICOM element that holds it."""
 
-LOOSE = "~"
-"""Put before a key of `IDS`, it names the id without case and leading zeros."""
+LOOSE_PREFIX = "~"
+"""Prefix for a key of `ID_ELEMENTS`; it marks the variant of the id that ignores case and leading zeros."""
 
 _KEYWORDS = (
     *("SOPClassUID", "SOPInstanceUID", "Modality", "SeriesNumber", "AccessionNumber", "StudyDate", "Manufacturer"),
     *("ManufacturerModelName", "PatientSex", "PatientAge", "PatientBirthDate", "StageCodeSequence", "StageName"),
     *("StageNumber", "ViewCodeSequence", "ViewName", "ContentSequence"),
 )
-_LEAST_FRAMES, _LEAST_S, _LOOKED_AT = 10, 0.4, 8
-_PER_YEAR = {"D": 365, "W": 52, "M": 12, "Y": 1}
+_MIN_FRAMES = 10  # a cine is too short if it is below both minimums
+_MIN_DURATION_S = 0.4
+_NUM_INSPECTED_FRAMES = 8
+_AGE_UNITS_PER_YEAR = {"D": 365, "W": 52, "M": 12, "Y": 1}
 
 
 @dataclass(slots=True)
 class Record:
-    """What one file is. Empty values are unknown.
+    """The pseudonymised summary of one file. Empty values are unknown. The field names are stored in the cache.
 
     Attributes:
         kind: such as ``cine``, ``colour``, ``still`` or ``report``.
-        against: the reasons to leave it out, each under the word of ``--include`` that overrules it, or under ``""``.
-        patient: a pseudonym, like ``study``, ``instance`` and ``stage``.
+        against: the reasons to exclude the file. The key is the value of ``--include`` that overrides the reason, or
+            ``""`` if none does.
+        patient: a pseudonym, as are ``study``, ``instance`` and ``stage`` (of a stress protocol).
         unissued: the pseudonym that the patient has in files without IssuerOfPatientID.
-        person: a pseudonym of PatientID and birth date, whoever issued the id.
-        ids: keys of `IDS`, and ``date`` → `hidden` value.
-        day: of the study, counted from a day that depends on the key.
-        series: number of its series.
+        person: a pseudonym of PatientID and birth date, regardless of the issuer.
+        ids: the keys of `ID_ELEMENTS`, and ``date`` → the value, hashed by `hash_join_key`.
+        day: the date of the study, in days since an origin that depends on the pseudonym key.
+        series: the SeriesNumber.
         pixels: hash of a cine's size and stored pixels.
-        fps: as in `medvid_core.data.cases.Case`, like ``frames``, ``spacing``, ``times_s``, ``view`` and
+        fps: as in `medvid_core.data.cases.Case`, as are ``frames``, ``spacing``, ``times_s``, ``view`` and
             ``regions``.
         metadata: vendor, machine, sex and age band.
-        measured: the numbers of a report.
-        placed: whether its header says where or when its frames were taken, so that they may be of other cines than
-            one of the whole file: see `medvid_clinic.collect.slices`.
-        is_mr: whether it is of magnetic resonance.
+        measured: the measurements of a structured report.
+        placed: whether the header gives the position or cardiac phase of its frames. They may then be regrouped
+            into cines across files: see `medvid_clinic.collect.slices`.
+        is_mr: whether the modality is MR.
     """
 
     kind: str
@@ -83,14 +86,14 @@ class Record:
     times_s: tuple[float, ...] = ()
     view: str = ""
     metadata: dict[str, str] = field(default_factory=dict)
-    measured: tuple[Measured, ...] = ()
+    measured: tuple[ReportMeasurement, ...] = ()
     placed: bool = False
     is_mr: bool = False
     regions: tuple[Region, ...] = ()
 
 
-def hidden(text: str) -> str:
-    """Return an id or a date in the form in which files and tables are compared."""
+def hash_join_key(text: str) -> str:
+    """Return the keyed hash of an id or a date, by which files and table rows are matched."""
     return pseudonym("join", text)
 
 
@@ -110,62 +113,63 @@ def read_record(path: Path) -> Record:
     record = Record("damaged", {})
     try:
         with dicom.elements(str(path), _KEYWORDS) as dataset:
-            record = _from_header(dataset, path)
+            record = _read_header_record(dataset, path)
             if "" not in record.against:
-                record.pixels = _pixel_hash(path, dataset)
+                record.pixels = _hash_pixels(path, dataset)
         if record.pixels:
-            look(Media("dicom", (path,)), record)
+            inspect_frames(Media("dicom", (path,)), record)
     except DataError as error:
-        return damaged(record, error)
+        return mark_damaged(record, error)
     return record
 
 
-def damaged(record: Record, error: DataError) -> Record:
-    """Return a record of what cannot be read."""
+def mark_damaged(record: Record, error: DataError) -> Record:
+    """Return a copy of a record that is excluded as damaged, with the error as the reason."""
     return replace(record, kind="damaged", against={"": str(error)}, pixels="", placed=False)
 
 
-def _from_header(dataset: Dataset, path: Path) -> Record:
+def _read_header_record(dataset: Dataset, path: Path) -> Record:
     frames = int(dataset.get("NumberOfFrames") or "Rows" in dataset)
-    kind, reason = kinds.kind_of(dataset, frames)
-    placed = kind in ("other modality", "still", "cine") and _is_placed(dataset, path, frames)
+    kind, reason = kinds.classify_dicom(dataset, frames)
+    has_positions = kind in ("other modality", "still", "cine") and _has_frame_positions(dataset, path, frames)
     option = {"colour": "colour", "other modality": "other"}.get(kind, "") if frames > 1 else ""
-    against = {option: reason} if reason else {}
-    stage, rest = stage_of(dataset)
-    if not rest:
-        against["stress"] = "a stage other than rest"
-    date, born = (date_of(header.text(dataset, keyword)) for keyword in ("StudyDate", "PatientBirthDate"))
-    ids = {name: header.text(dataset, keyword) for name, keyword in IDS.items()} | {"date": str(date or "")}
-    ids |= {LOOSE + name: id_key(ids[name]) for name in ("accession", "patient")}
+    exclusions = {option: reason} if reason else {}
+    stage, is_rest = stage_of(dataset)
+    if not is_rest:
+        exclusions["stress"] = "a stage other than rest"
+    date = parse_date(header.text(dataset, "StudyDate"))
+    birth_date = parse_date(header.text(dataset, "PatientBirthDate"))
+    ids = {name: header.text(dataset, keyword) for name, keyword in ID_ELEMENTS.items()} | {"date": str(date or "")}
+    ids |= {LOOSE_PREFIX + name: id_key(ids[name]) for name in ("accession", "patient")}
     return Record(
         kind,
-        against,
+        exclusions,
         patient="" if header.is_placeholder(dataset) else header.patient(dataset),
         unissued=header.unissued_patient(dataset),
-        person=hidden(f"{ids['patient']} {born}") if ids["patient"] and born else "",
+        person=hash_join_key(f"{ids['patient']} {birth_date}") if ids["patient"] and birth_date else "",
         study=header.study(dataset),
         instance=pseudonym("file", header.text(dataset, "SOPInstanceUID")),
         stage=pseudonym("stage", stage),
-        ids={name: hidden(text) for name, text in ids.items() if text},
+        ids={name: hash_join_key(text) for name, text in ids.items() if text},
         day=date.toordinal() + int(pseudonym("date", "origin")[:6], 16) if date else None,
         series=max(numbers(dataset.get("SeriesNumber")), default=0),
         frames=frames,
         view=view_of(dataset),
-        metadata={} if "" in against and not placed else _metadata(dataset, date),
-        measured=tuple(measurements(dataset, {})) if kind == "report" else (),
-        placed=placed,
+        metadata={} if "" in exclusions and not has_positions else _read_metadata(dataset, date),
+        measured=tuple(extract_measurements(dataset, {})) if kind == "report" else (),
+        placed=has_positions,
         is_mr=modality(dataset) == "MR",
     )
 
 
-def _is_placed(dataset: Dataset, path: Path, frames: int) -> bool:
+def _has_frame_positions(dataset: Dataset, path: Path, frames: int) -> bool:
     if frames != 1:
         return frames > 1 and dicom_frames.is_laid_out(dataset)
     (frame,) = dicom_frames.frames_of(dataset, str(path), 1)
     return bool(frame.position) or frame.trigger_ms is not None or frame.phase is not None
 
 
-def _pixel_hash(path: Path, dataset: Dataset) -> str:
+def _hash_pixels(path: Path, dataset: Dataset) -> str:
     from pydicom import dcmread
 
     digest = hashlib.sha256(f"{dataset.Rows} {dataset.Columns} ".encode())
@@ -173,51 +177,59 @@ def _pixel_hash(path: Path, dataset: Dataset) -> str:
     return digest.hexdigest()[:32]
 
 
-def look(media: Media, record: Record) -> Array:
-    """Add to a record what only the reader of cines can tell, and return the frames that were looked at."""
+def inspect_frames(media: Media, record: Record) -> Array:
+    """Update a record with timing, spacing and checks of the pixels, and return the evenly spaced frames it read."""
     info = media.measure()
-    record.frames, record.fps, record.spacing, record.times_s = info.frames, info.fps, info.spacing, info.times_s
+    record.frames = info.frames
+    record.fps = info.fps
+    record.spacing = info.spacing
+    record.times_s = info.times_s
     record.regions = info.regions
-    if info.frames < _LEAST_FRAMES and not (info.fps and info.frames / info.fps >= _LEAST_S):
-        record.against["short"] = f"under {_LEAST_FRAMES} frames and {_LEAST_S} s"
-    chosen = np.linspace(0, info.frames - 1, min(info.frames, _LOOKED_AT), dtype=int).tolist()
-    images = read_images(replace(media.source(), as_recorded=True), chosen)
+    if info.frames < _MIN_FRAMES and not (info.fps and info.frames / info.fps >= _MIN_DURATION_S):
+        record.against["short"] = f"under {_MIN_FRAMES} frames and {_MIN_DURATION_S} s"
+    frame_indices = np.linspace(0, info.frames - 1, min(info.frames, _NUM_INSPECTED_FRAMES), dtype=int).tolist()
+    images = read_images(replace(media.source(), as_recorded=True), frame_indices)
     if all(np.array_equal(images[0], image) for image in images[1:]):
-        record.kind, record.against, record.pixels = "still", {"": "a frozen or blank picture"}, ""
-    elif record.kind == "cine" and kinds.flow_share(images) > kinds.COLOURED:
-        record.kind, record.against = "colour", {"colour": "colour Doppler, by its pixels", **record.against}
+        record.kind = "still"
+        record.against = {"": "a frozen or blank picture"}
+        record.pixels = ""
+    elif record.kind == "cine" and kinds.measure_flow_fraction(images) > kinds.MAX_B_MODE_FLOW_FRACTION:
+        record.kind = "colour"
+        record.against = {"colour": "colour Doppler, by its pixels", **record.against}
     return images
 
 
-def date_of(text: str) -> datetime.date | None:
+def parse_date(text: str) -> datetime.date | None:
     """Read a date that begins with its year, or ``31.12.2020``; a time may follow. None for anything else."""
     text = re.sub(r"^(\d\d?)\.(\d\d?)\.(\d{4})", r"\3-\2-\1", text)
-    found = re.match(r"(\d{4})[-./](\d\d?)[-./](\d\d?)(?!\d)", text) or re.match(r"(\d{4})(\d\d)(\d\d)", text)
+    match = re.match(r"(\d{4})[-./](\d\d?)[-./](\d\d?)(?!\d)", text) or re.match(r"(\d{4})(\d\d)(\d\d)", text)
     try:
-        return datetime.date(*map(int, found.groups())) if found else None
+        return datetime.date(*map(int, match.groups())) if match else None
     except ValueError:
         return None
 
 
-def _metadata(dataset: Dataset, date: datetime.date | None) -> dict[str, str]:
-    maker = header.text(dataset, "Manufacturer")
+def _read_metadata(dataset: Dataset, date: datetime.date | None) -> dict[str, str]:
+    manufacturer = header.text(dataset, "Manufacturer")
     sex = header.text(dataset, "PatientSex").upper()
-    vendor = re.split(r"[\s,_]", maker.casefold())[0]
+    vendor = re.split(r"[\s,_]", manufacturer.casefold())[0]
     return {
         "vendor": "ge" if vendor in ("gems", "g.e.") else vendor,
-        "machine": f"{maker} {header.text(dataset, 'ManufacturerModelName')}".strip(),
+        "machine": f"{manufacturer} {header.text(dataset, 'ManufacturerModelName')}".strip(),
         "sex": sex if sex in ("F", "M", "O") else "",
-        "age_band": _age_band(dataset, date),
+        "age_band": _get_age_band(dataset, date),
     }
 
 
-def _age_band(dataset: Dataset, date: datetime.date | None) -> str:
-    """The decade of life, as ``10 to 19``: a spreadsheet turns ``10-19`` into a date."""
-    born = date_of(header.text(dataset, "PatientBirthDate"))
-    if stated := re.fullmatch(r"(\d{1,3})([DWMY])", header.text(dataset, "PatientAge")):
-        years = int(stated[1]) // _PER_YEAR[stated[2]]
-    elif born and date and born <= date:
-        years = date.year - born.year - ((date.month, date.day) < (born.month, born.day))
+def _get_age_band(dataset: Dataset, date: datetime.date | None) -> str:
+    """Return the decade of life, written as ``10 to 19`` because a spreadsheet turns ``10-19`` into a date."""
+    birth_date = parse_date(header.text(dataset, "PatientBirthDate"))
+    if stated_age := re.fullmatch(r"(\d{1,3})([DWMY])", header.text(dataset, "PatientAge")):
+        years = int(stated_age[1]) // _AGE_UNITS_PER_YEAR[stated_age[2]]
+    elif birth_date and date and birth_date <= date:
+        years = date.year - birth_date.year
+        if (date.month, date.day) < (birth_date.month, birth_date.day):
+            years -= 1
     else:
         return ""
     return "90 and over" if years >= 90 else f"{years // 10 * 10} to {years // 10 * 10 + 9}"

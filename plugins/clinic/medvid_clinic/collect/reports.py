@@ -1,36 +1,49 @@
 """Measurements in the structured reports of ultrasound machines and workstations (PS3.16, TID 5200 and 5300).
 
-Biplane values are preferred, then those from 3D. Values that were measured under stress or by an algorithm are left
-out, and estimates from one diameter get their own columns.
+Biplane values are preferred, then those from 3D. Values that were measured under stress or by an algorithm are
+excluded, and estimates from a single diameter get separate columns.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
-from medvid_clinic.measurements import BY_CODE, METHODS, QUANTITIES
+from medvid_clinic.measurements import METHOD_CODES, QUANTITIES, QUANTITIES_BY_CODE
 from medvid_standard.formats import code_of, is_rest, numbers, view_of
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
-_NAME, _VALUE = "ConceptNameCodeSequence", "ConceptCodeSequence"
-_METHOD, _VIEW, _STAGE, _SELECTED, _ALGORITHM = "370129005", "111031", "18139-6", "121404", "111001"
-_FACTORS = {"%": {"%": 1.0}, "cm": {"cm": 1.0, "mm": 0.1, "m": 100.0}, "mL": {"ml": 1.0, "cm3": 1.0, "l": 1000.0}}
-_BY_METHOD = {"": "", METHODS["biplane"]: "biplane", METHODS["teichholz"]: "teichholz", "125206": "cube"}
-_PREFERRED = ("biplane", "3d", "", "a4c", "a2c", "single_plane", "2d", "m_mode", "other")
-_FROM_DIAMETERS = ("teichholz", "teichholz_m_mode", "cube")
+_NAME = "ConceptNameCodeSequence"
+_VALUE = "ConceptCodeSequence"
+
+# Concept codes of the modifiers that describe a measurement.
+_METHOD = "370129005"
+_VIEW = "111031"
+_STAGE = "18139-6"
+_SELECTED = "121404"
+_ALGORITHM = "111001"
+
+_UNIT_FACTORS = {"%": {"%": 1.0}, "cm": {"cm": 1.0, "mm": 0.1, "m": 100.0}, "mL": {"ml": 1.0, "cm3": 1.0, "l": 1000.0}}
+_METHODS_BY_CODE = {
+    "": "",
+    METHOD_CODES["biplane"]: "biplane",
+    METHOD_CODES["teichholz"]: "teichholz",
+    "125206": "cube",
+}
+_PREFERRED_METHODS = ("biplane", "3d", "", "a4c", "a2c", "single_plane", "2d", "m_mode", "other")
+_DIAMETER_METHODS = ("teichholz", "teichholz_m_mode", "cube")
 
 
-class Measured(NamedTuple):
-    """One number of a report.
+class ReportMeasurement(NamedTuple):
+    """One measurement in a structured report.
 
     Attributes:
-        name: of its `medvid_clinic.measurements.Quantity`.
-        method: empty if the report names none.
+        name: the name of its `medvid_clinic.measurements.Quantity`.
+        method: the measurement method; empty if the report names none.
         value: in the unit of the quantity.
-        selected: whether the report chose it among several.
-        unusable: why it is no label; empty if it is one.
+        selected: whether the report marks it as the one chosen among several.
+        unusable: why it cannot be used as a label; empty if it can.
     """
 
     name: str
@@ -40,34 +53,40 @@ class Measured(NamedTuple):
     unusable: str
 
 
-def measurements(item: Dataset, inherited: Mapping[str, Dataset]) -> Iterator[Measured]:
-    """Yield the known numbers in an item and below it. Modifiers, by code, hold for everything in their container."""
+def extract_measurements(item: Dataset, inherited: Mapping[str, Dataset]) -> Iterator[ReportMeasurement]:
+    """Recursively yield the known measurements of a content item.
+
+    Modifiers such as method and view apply to everything in their container. ``inherited`` holds those of the
+    enclosing containers, by concept code.
+    """
     children = item.get("ContentSequence") or ()
-    own = {code_of(child, _NAME): child for child in children if child.get("ValueType") in ("CODE", "TEXT")}
-    context = {**inherited, **own}
-    if item.get("ValueType") != "NUM":  # numbers below a number are what it was computed from
+    modifiers = {code_of(child, _NAME): child for child in children if child.get("ValueType") in ("CODE", "TEXT")}
+    context = {**inherited, **modifiers}
+    if item.get("ValueType") != "NUM":  # the children of a number are only its inputs, and are skipped
         for child in children:
-            yield from measurements(child, context)
-    elif known := BY_CODE.get(code_of(item, _NAME)):
-        quantity, method = known
+            yield from extract_measurements(child, context)
+    elif quantity_and_method := QUANTITIES_BY_CODE.get(code_of(item, _NAME)):
+        quantity, method = quantity_and_method
         for measured in item.get("MeasuredValueSequence") or ():
-            factor = _FACTORS[quantity.unit].get(code_of(measured, "MeasurementUnitsCodeSequence").lower(), 0.0)
+            factor = _UNIT_FACTORS[quantity.unit].get(code_of(measured, "MeasurementUnitsCodeSequence").lower(), 0.0)
             # machines also name a formula for the diameters that go into it
-            method = method or ("" if quantity.unit == "cm" else _method(context))
+            method = method or ("" if quantity.unit == "cm" else _find_method(context))
             for value in numbers(measured.get("NumericValue")):
-                unusable = _unusable(context, value * factor, quantity.unit) if factor else "in an unknown unit"
-                yield Measured(quantity.name, method, value * factor, _SELECTED in own, unusable)
+                unusable = (
+                    _find_exclusion_reason(context, value * factor, quantity.unit) if factor else "in an unknown unit"
+                )
+                yield ReportMeasurement(quantity.name, method, value * factor, _SELECTED in modifiers, unusable)
 
 
-def _method(context: Mapping[str, Dataset]) -> str:
+def _find_method(context: Mapping[str, Dataset]) -> str:
     code = code_of(context[_METHOD], _VALUE) if _METHOD in context else ""
-    if code == METHODS["a4c"]:
+    if code == METHOD_CODES["a4c"]:
         view = view_of(context[_VIEW], _VALUE) if _VIEW in context else ""
         return view if view in ("a4c", "a2c") else "single_plane"
-    return _BY_METHOD.get(code, "other")
+    return _METHODS_BY_CODE.get(code, "other")
 
 
-def _unusable(context: Mapping[str, Dataset], value: float, unit: str) -> str:
+def _find_exclusion_reason(context: Mapping[str, Dataset], value: float, unit: str) -> str:
     if _ALGORITHM in context:  # such as medvid's own results, back from the PACS
         return "made by an algorithm"
     if _STAGE in context and not is_rest(code_of(context[_STAGE], _VALUE)):
@@ -75,20 +94,25 @@ def _unusable(context: Mapping[str, Dataset], value: float, unit: str) -> str:
     return "impossible" if value <= 0 or (unit == "%" and value > 100) else ""
 
 
-def columns_of(found: Sequence[Measured]) -> dict[str, str]:
-    """Return a study's measurements as cells: of the best method, the selected value or else the mean.
+def build_measurement_columns(study_measurements: Sequence[ReportMeasurement]) -> dict[str, str]:
+    """Return a study's measurements as manifest cells: the best method's selected value, or else its mean.
 
-    Volumes and ejection fractions that were estimated from one diameter get columns of their own.
+    Volumes and ejection fractions that were estimated from a single diameter get separate columns.
     """
     cells = {}
     for name in (quantity.name for quantity in QUANTITIES):
         values = {}
-        for method in (*_PREFERRED, *_FROM_DIAMETERS):
-            mine = [each for each in found if (each.name, each.method, each.unusable) == (name, method, "")]
-            if chosen := [each for each in mine if each.selected] or mine:
-                values[method] = f"{fmean(each.value for each in chosen):g}"
+        for method in (*_PREFERRED_METHODS, *_DIAMETER_METHODS):
+            usable = [
+                measurement
+                for measurement in study_measurements
+                if measurement.name == name and measurement.method == method and not measurement.unusable
+            ]
+            selected = [measurement for measurement in usable if measurement.selected]
+            if usable:
+                values[method] = f"{fmean(measurement.value for measurement in selected or usable):g}"
         for method, value in values.items():
-            if method in _FROM_DIAMETERS:
+            if method in _DIAMETER_METHODS:
                 cells[f"{name}_{method}"] = value
             elif name not in cells:
                 cells |= {name: value, f"{name}_method": method or "not stated"}

@@ -26,18 +26,18 @@ from medvid_standard.formats import dicom
 from medvid_standard.prepare import default_root
 
 FILES_PER_WORKER = 200
-"""Starting a process does not pay for fewer."""
+"""The minimum number of files per worker process; for fewer, starting a process costs more than it saves."""
 
 
 def walk(root: Path) -> Iterator[str]:
     """Yield the relative path of every file, then of every folder that cannot be listed. Links are followed once."""
-    seen: set[str] = set()
+    visited: set[str] = set()
     errors: list[OSError] = []
     for folder, folders, names in os.walk(root, onerror=errors.append, followlinks=True):
-        if (real := os.path.realpath(folder)) in seen:
+        if (real_path := os.path.realpath(folder)) in visited:
             folders.clear()
             continue
-        seen.add(real)
+        visited.add(real_path)
         folders.sort()
         relative = Path(folder).relative_to(root)
         yield from ((relative / name).as_posix() for name in sorted(names))
@@ -51,35 +51,36 @@ def has_dicom(root: Path) -> bool:
 
 
 def scan(root: Path, names: Sequence[str], progress: Progress, workers: int = 1) -> dict[str, Record]:
-    """Return the record of each file, by its path from ``root``. An interrupted scan goes on where it stopped."""
-    found: dict[str, Record] = {}
-    unread: dict[str, str] = {}
+    """Return the record of each file, by its path relative to ``root``. An interrupted scan resumes from the cache."""
+    records_by_name: dict[str, Record] = {}
+    uncached_keys: dict[str, str] = {}
     with ExitStack() as stack:
         cache = _open_cache(root, stack, progress)
-        known = dict(_cached(cache)) if cache else {}
+        cached_records = dict(_read_cache(cache)) if cache else {}
         for name in progress.track(names, "listing"):
-            key = _key(root, name)
+            key = _get_cache_key(root, name)
             if isinstance(key, Record):
-                found[name] = key
-            elif key in known:
-                found[name] = known[key]
+                records_by_name[name] = key
+            elif key in cached_records:
+                records_by_name[name] = cached_records[key]
             else:
-                unread[name] = key
-        paths = (root / name for name in unread)
+                uncached_keys[name] = key
+        paths = (root / name for name in uncached_keys)
         records: Iterator[Record] = map(read_record, paths)
-        if (workers := min(workers, len(unread) // FILES_PER_WORKER)) > 1:
+        workers = min(workers, len(uncached_keys) // FILES_PER_WORKER)
+        if workers > 1:
             pool = ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), end_with_parent)
             stack.callback(pool.shutdown, cancel_futures=True)
             records = pool.map(read_record, paths, chunksize=16)
-        for name, record in zip(progress.track(list(unread), "reading"), records, strict=True):
-            found[name] = record
-            if cache and record.kind != "damaged":  # a new decoder or permission may cure it
-                # the line break comes first, which also ends a line that a killed process left
-                cache.write("\n" + json.dumps([unread[name], dataclasses.asdict(record)]))
-    return {name: found[name] for name in names}
+        for name, record in zip(progress.track(list(uncached_keys), "reading"), records, strict=True):
+            records_by_name[name] = record
+            if cache and record.kind != "damaged":  # a new decoder or permission may make it readable
+                # The line break comes first, to terminate any partial line that a killed process left.
+                cache.write("\n" + json.dumps([uncached_keys[name], dataclasses.asdict(record)]))
+    return {name: records_by_name[name] for name in names}
 
 
-def _key(root: Path, name: str) -> str | Record:
+def _get_cache_key(root: Path, name: str) -> str | Record:
     """Return a file's key in the cache, or its record if there is nothing to read."""
     try:
         status = (root / name).stat()
@@ -95,8 +96,9 @@ def _key(root: Path, name: str) -> str | Record:
 
 
 def _open_cache(root: Path, stack: ExitStack, progress: Progress) -> TextIO | None:
-    """Open the cache of a folder, after any other process that is filling it; None if there can be none."""
-    name = f"{pseudonym('file', str(root.resolve()))}-{VERSION}.jsonl"  # another key, another cache
+    """Open and lock the cache of a folder, waiting for any other process that holds it. None if that is impossible."""
+    # Each pseudonym key has a separate cache.
+    name = f"{pseudonym('file', str(root.resolve()))}-{VERSION}.jsonl"
     try:
         path = default_root().with_name("headers") / name
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -110,31 +112,34 @@ def _open_cache(root: Path, stack: ExitStack, progress: Progress) -> TextIO | No
         return None
 
 
-def _cached(cache: TextIO) -> Iterator[tuple[str, Record]]:
+def _read_cache(cache: TextIO) -> Iterator[tuple[str, Record]]:
     cache.seek(0)
     for line in cache:
         try:
             yield msgspec.convert(parse_json(line), tuple[str, Record])
-        except ValueError, msgspec.ValidationError:  # a torn line: its file is read again
+        except ValueError, msgspec.ValidationError:  # a partly written line: its file is read again
             continue
 
 
-def on_disc(name: str) -> str:
-    """Return a path as a DICOMDIR spells it: copies of discs show lower case, or a tail ``;1``."""
+def normalise_dicomdir_path(name: str) -> str:
+    """Normalise a path to the spelling of a DICOMDIR. Copies of discs may use lower case, or append ``;1``."""
     return re.sub(r"\.?(;1)?$", "", name.upper())
 
 
-def read_directories(root: Path, records: dict[str, Record]) -> set[str]:
-    """Return the files that DICOMDIRs list, as `on_disc` spells them; add records for those that are missing."""
+def read_dicomdirs(root: Path, records: dict[str, Record]) -> set[str]:
+    """Return the normalised paths that DICOMDIRs list, and add records for those files that are missing."""
     listed: dict[str, str] = {}
     for name in [name for name, record in records.items() if record.kind == "directory"]:
         try:
             with dicom.elements(str(root / name), ["DirectoryRecordSequence"]) as dataset:
-                for parts in filter(None, (item.get("ReferencedFileID") for item in dataset.DirectoryRecordSequence)):
-                    path = str(PurePosixPath(name).parent.joinpath(*([parts] if isinstance(parts, str) else parts)))
-                    listed[on_disc(path)] = path
+                for components in filter(
+                    None, (item.get("ReferencedFileID") for item in dataset.DirectoryRecordSequence)
+                ):
+                    path_components = [components] if isinstance(components, str) else components
+                    path = str(PurePosixPath(name).parent.joinpath(*path_components))
+                    listed[normalise_dicomdir_path(path)] = path
         except DataError:
             records[name] = Record("damaged", {"": "a DICOMDIR that cannot be read"})
-    for gone in sorted(listed.keys() - set(map(on_disc, records))):
-        records[listed[gone]] = Record("missing", {"": "listed in the DICOMDIR, but not there"})
+    for missing in sorted(listed.keys() - set(map(normalise_dicomdir_path, records))):
+        records[listed[missing]] = Record("missing", {"": "listed in the DICOMDIR, but not there"})
     return set(listed)

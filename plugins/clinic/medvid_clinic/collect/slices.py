@@ -1,4 +1,4 @@
-"""Cines that are not one file as it is stored: the slices of cardiac MR, as every other command reads them."""
+"""Assemble cines that do not correspond to one file, such as the slices of cardiac MR, as other commands do."""
 
 import hashlib
 from collections.abc import Mapping
@@ -8,7 +8,7 @@ from pathlib import Path
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.system.progress import Progress
 from medvid_clinic.collect.kinds import NOT_ULTRASOUND
-from medvid_clinic.collect.records import Record, damaged, look
+from medvid_clinic.collect.records import Record, inspect_frames, mark_damaged
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.datasets import Media, clips_of, join_folders, list_clips
@@ -17,12 +17,12 @@ from medvid_standard.formats import dicom, series
 
 @dataclass(frozen=True)
 class Slice:
-    """Frames that belong together.
+    """The frames of one slice, which may be spread over several files or be some of the frames of one file.
 
     Attributes:
-        files: the paths from the root of their files, that of the first frame first.
-        cine: what the column of that name holds, so that a manifest finds them from the first file.
-        record: what they are.
+        files: the paths of its files relative to the root, beginning with that of the first frame.
+        cine: the value for the manifest's column ``cine``, which locates the slice from its first file.
+        record: the summary of the slice as a whole.
         notes: see `medvid_core.data.cases.Case`.
     """
 
@@ -33,7 +33,7 @@ class Slice:
 
 
 def admit_mr(records: dict[str, Record]) -> None:
-    """Let MR files be used as ultrasound is, unless there are ultrasound cines, with which they would be mixed."""
+    """Accept MR files as cines, unless the export also has ultrasound cines, with which they would be mixed."""
     if any(record.kind in ("cine", "colour") for record in records.values()):
         return
     for record in records.values():
@@ -44,71 +44,85 @@ def admit_mr(records: dict[str, Record]) -> None:
                 record.against.setdefault("", "one frame")
 
 
-def find_slices(root: Path, records: Mapping[str, Record], other: bool, progress: Progress) -> list[Slice]:
-    """Arrange the frames of all files whose headers place them; those of other modalities only if ``other``."""
+def find_slices(root: Path, records: Mapping[str, Record], include_other: bool, progress: Progress) -> list[Slice]:
+    """Group frames into slices by the positions in their headers. Other modalities need ``include_other``."""
     names = {
         root / name: name
         for name, record in records.items()
-        if record.placed and (other or record.kind != "other modality")
+        if record.placed and (include_other or record.kind != "other modality")
     }
-    batches = progress.track(_batches({path: records[name].study for path, name in names.items()}), "slices")
-    return [found for folders in batches for found in _of_folders(folders, names, records)]
+    batches = progress.track(_group_folders({path: records[name].study for path, name in names.items()}), "slices")
+    return [cine_slice for folders in batches for cine_slice in _find_slices_in_folders(folders, names, records)]
 
 
-def _batches(studies: Mapping[Path, str]) -> list[list[Path]]:
-    """Group the folders of files that share a study; batch by batch, their headers stay in the reader's cache."""
-    of_folder: dict[Path, list[Path]] = {}
-    first: dict[str, Path] = {}
-    for path, study in studies.items():
-        own = of_folder.setdefault(path.parent, [path.parent])
-        if (other := of_folder[first.setdefault(study, path.parent)]) is not own:
-            other += own
-            of_folder.update(dict.fromkeys(own, other))
-    return [batch for folder, batch in of_folder.items() if batch[0] == folder]
+def _group_folders(study_by_path: Mapping[Path, str]) -> list[list[Path]]:
+    """Group the folders that share a study, so that the headers of one batch stay in the reader's cache."""
+    batch_by_folder: dict[Path, list[Path]] = {}
+    first_folder_by_study: dict[str, Path] = {}
+    for path, study in study_by_path.items():
+        folder_batch = batch_by_folder.setdefault(path.parent, [path.parent])
+        first_folder = first_folder_by_study.setdefault(study, path.parent)
+        study_batch = batch_by_folder[first_folder]
+        if study_batch is not folder_batch:
+            study_batch += folder_batch
+            batch_by_folder.update(dict.fromkeys(folder_batch, study_batch))
+    return [batch for folder, batch in batch_by_folder.items() if batch[0] == folder]
 
 
-def _of_folders(folders: list[Path], names: Mapping[Path, str], records: Mapping[str, Record]) -> list[Slice]:
+def _find_slices_in_folders(
+    folders: list[Path], names: Mapping[Path, str], records: Mapping[str, Record]
+) -> list[Slice]:
     files: list[Path] = []
     clips: list[Media] = []
     for folder in folders:
-        files += (listed := list_clips(folder))
-        clips += clips_of(listed)
+        folder_files = list_clips(folder)
+        files += folder_files
+        clips += clips_of(folder_files)
     clips = join_folders(clips)
-    found = [each for media in clips if (each := _slice(media, names, records))]
+    candidates = [_make_slice(media, names, records) for media in clips]
+    slices = [candidate for candidate in candidates if candidate]
     used = {path for media in clips for path in media.paths}
     copies = (names[path] for path in files if path in names and path not in used)
-    against = {"": "a copy of another frame"}
-    return found + [Slice((name,), "", replace(records[name], against=against, pixels="")) for name in copies]
+    exclusions = {"": "a copy of another frame"}
+    return slices + [Slice((name,), "", replace(records[name], against=exclusions, pixels="")) for name in copies]
 
 
-def _slice(media: Media, names: Mapping[Path, str], records: Mapping[str, Record]) -> Slice | None:
-    """Return what a clip is; None if the record of its one file says it."""
-    first = media.paths[0]
-    if first not in names:
+def _make_slice(media: Media, names: Mapping[Path, str], records: Mapping[str, Record]) -> Slice | None:
+    """Return the slice for a clip, or None if the record of its single file already describes it."""
+    first_path = media.paths[0]
+    if first_path not in names:
         return None
-    own, record = tuple(names[path] for path in dict.fromkeys(media.paths) if path in names), records[names[first]]
+    files = tuple(names[path] for path in dict.fromkeys(media.paths) if path in names)
+    record = records[names[first_path]]
     if media.fault:
-        return Slice(own, "", replace(record, kind="no cine", against={"": media.fault}, pixels=""))
+        return Slice(files, "", replace(record, kind="no cine", against={"": media.fault}, pixels=""))
     if media.reader == series.READER:
-        up = len(first.parent.parts) - len(media.origin.parts)
-        cine = f"frame-{(media.stored or (0,))[0] + 1}" + (f"-up-{up}" if up > 0 else "")
-        return Slice(own, cine, _record(media, record), media.notes)
-    return Slice(own, "", replace(record, kind="still", against={"": "one frame"})) if record.frames == 1 else None
+        first_frame = media.stored[0] if media.stored else 0
+        cine = f"frame-{first_frame + 1}"
+        levels_up = len(first_path.parent.parts) - len(media.origin.parts)
+        if levels_up > 0:
+            cine += f"-up-{levels_up}"
+        return Slice(files, cine, _build_slice_record(media, record), media.notes)
+    if record.frames == 1:
+        return Slice(files, "", replace(record, kind="still", against={"": "one frame"}))
+    return None
 
 
 @dicom.omit_sizes_from_errors()
-def _record(media: Media, first: Record) -> Record:
+def _build_slice_record(media: Media, first_record: Record) -> Record:
     """Return the record of a cine, given that of the file of its first frame."""
-    against = {option: reason for option, reason in first.against.items() if option not in ("", "short")}
-    if first.kind == "other modality":
-        against = {"other": NOT_ULTRASOUND, **against}
-    record = replace(first, kind="cine" if first.kind == "still" else first.kind, against=against, pixels="")
+    exclusions = {option: reason for option, reason in first_record.against.items() if option not in ("", "short")}
+    if first_record.kind == "other modality":
+        exclusions = {"other": NOT_ULTRASOUND, **exclusions}
+    record = replace(
+        first_record, kind="cine" if first_record.kind == "still" else first_record.kind, against=exclusions, pixels=""
+    )
     try:
         frame = series.frames_of(media.source())[0]
-        record.instance = pseudonym("file", f"{first.instance} {frame.stored} {frame.number} {frame.position}")
-        images = look(media, record)
+        record.instance = pseudonym("file", f"{first_record.instance} {frame.stored} {frame.number} {frame.position}")
+        images = inspect_frames(media, record)
     except DataError as error:
-        return damaged(record, error)
+        return mark_damaged(record, error)
     if "" not in record.against:
         record.pixels = hashlib.sha256(f"{record.frames} ".encode() + images.tobytes()).hexdigest()[:32]
     return record

@@ -1,4 +1,4 @@
-"""What only all files together can tell: copies, studies and patients.
+"""Decisions that need all files of an export: detect duplicates, and group files into studies and patients.
 
 Two ids count as one patient if they share a study or a recording, or the PatientID and the birth date. If a
 StudyInstanceUID is missing, or more than three patients share it, the cines of one patient on one day form a study.
@@ -15,23 +15,23 @@ from medvid.cohort.identity import MOST_SPELLINGS
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.formatting import counted
 from medvid_clinic.collect.records import Record
-from medvid_clinic.collect.scan import on_disc
+from medvid_clinic.collect.scan import normalise_dicomdir_path
 from medvid_clinic.collect.slices import Slice
 
 
 @dataclass(slots=True)
-class File:
-    """A file and the verdict on it.
+class ExportFile:
+    """A file of the export, with the decision whether to use it.
 
     Attributes:
-        name: its path from the root.
-        record: what it is.
-        reason: why it is left out; empty if it is used.
-        option: the word of ``--include`` that overrules this reason, if any.
-        copy_of: the file that is kept in its place.
+        name: its path relative to the root.
+        record: its summary.
+        reason: why it is excluded; empty if it is used.
+        option: the value of ``--include`` that overrides this reason, if any.
+        copy_of: for a duplicate, the file that is kept instead.
         study: pseudonym of its study.
         group: pseudonym of its patient.
-        part: if it stands for some frames of one file or of several, these; ``name`` is then the first file.
+        cine_slice: set if this entry represents a slice instead of a whole file; ``name`` is then its first file.
     """
 
     name: str
@@ -41,41 +41,44 @@ class File:
     copy_of: str = ""
     study: str = ""
     group: str = ""
-    part: Slice | None = None
+    cine_slice: Slice | None = None
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The paths of all files that it stands for."""
-        return self.part.files if self.part else (self.name,)
+        """The paths of all files that this entry represents."""
+        return self.cine_slice.files if self.cine_slice else (self.name,)
 
 
-def judge(
-    records: Mapping[str, Record], include: Collection[str], listed: Collection[str] = (), slices: Sequence[Slice] = ()
-) -> list[File]:
-    """Decide which files are used.
+def select_files(
+    records: Mapping[str, Record],
+    include: Collection[str],
+    dicomdir_paths: Collection[str] = (),
+    slices: Sequence[Slice] = (),
+) -> list[ExportFile]:
+    """Decide which files are used, and assign them to studies and patients.
 
     Args:
-        records: by path.
+        records: the record of each file, by path.
         include: what to use besides B-mode ultrasound cines at rest: ``colour``, ``stress``, ``short``, ``other``.
-        listed: the files that a DICOMDIR lists; of equal files, such a one is taken for the original.
-        slices: they take the place of their files.
+        dicomdir_paths: the files that a DICOMDIR lists. Among duplicates, these are preferred.
+        slices: slices, which replace the entries of their files.
     """
-    taken = {name for each in slices for name in each.files}
-    files = [File(name, record) for name, record in records.items() if name not in taken]
-    files += [File(each.files[0], each.record, part=each) for each in slices]
+    slice_files = {name for cine_slice in slices for name in cine_slice.files}
+    files = [ExportFile(name, record) for name, record in records.items() if name not in slice_files]
+    files += [ExportFile(cine_slice.files[0], cine_slice.record, cine_slice=cine_slice) for cine_slice in slices]
     for file in files:
-        against = (each for each in file.record.against.items() if each[0] not in include)
-        file.option, file.reason = next(against, ("", ""))
+        exclusions = ((option, reason) for option, reason in file.record.against.items() if option not in include)
+        file.option, file.reason = next(exclusions, ("", ""))
         if file.record.placed and file.record.kind == "other modality" and "other" not in include:
             file.option = "other"
-    _name_studies(files)
-    _mark_copies(files, listed)
+    _assign_studies(files)
+    _mark_copies(files, dicomdir_paths)
     _join_patients(files)
     return files
 
 
-def _name_studies(files: Sequence[File]) -> None:
-    """Without a usable StudyInstanceUID, a study is one day of a patient, or else a folder."""
+def _assign_studies(files: Sequence[ExportFile]) -> None:
+    """Set the study of each file. Without a usable StudyInstanceUID, a study is a patient's day, or else a folder."""
     patients = defaultdict(set)
     for file in files:
         if file.record.patient:
@@ -89,30 +92,44 @@ def _name_studies(files: Sequence[File]) -> None:
             file.study = pseudonym("study", f"{record.patient} {record.day} {folder}")
 
 
-def _mark_copies(files: Sequence[File], listed: Collection[str]) -> None:
-    def rank(file: File) -> tuple[object, ...]:
-        """The longest first; then one that names its stage, which a workstation's copy may have lost."""
-        record = file.record
-        return -record.frames, not record.stage, on_disc(file.name) not in listed, record.series, file.name
+def _mark_copies(files: Sequence[ExportFile], dicomdir_paths: Collection[str]) -> None:
+    """Exclude files that repeat the SOPInstanceUID or the pixels of a better-ranked file."""
 
-    objects: dict[tuple[str, str], File] = {}
-    pictures: dict[str, File] = {}
+    def rank(file: ExportFile) -> tuple[object, ...]:
+        """Prefer the longest cine, then one with its stress stage, which a workstation's copy may have lost."""
+        record = file.record
+        return (
+            -record.frames,
+            not record.stage,
+            normalise_dicomdir_path(file.name) not in dicomdir_paths,
+            record.series,
+            file.name,
+        )
+
+    first_by_instance: dict[tuple[str, str], ExportFile] = {}
+    first_by_pixels: dict[str, ExportFile] = {}
     for file in sorted((file for file in files if file.record.pixels or file.record.measured), key=rank):
         record = file.record
-        first = objects.setdefault((file.study, record.instance or file.name), file)
-        same = (first.record.pixels, first.record.measured) == (record.pixels, record.measured)
-        reason = "a copy of another file" if same else "another version of a file, with the same SOPInstanceUID"
-        if first is file and record.pixels:
-            first, reason = pictures.setdefault(record.pixels, file), "the same pixels as another file"
-        if first is not file:
-            file.reason, file.option, file.copy_of = reason, "", first.copy_of or first.name
+        original = first_by_instance.setdefault((file.study, record.instance or file.name), file)
+        is_identical = (original.record.pixels, original.record.measured) == (record.pixels, record.measured)
+        reason = "a copy of another file" if is_identical else "another version of a file, with the same SOPInstanceUID"
+        if original is file and record.pixels:
+            original = first_by_pixels.setdefault(record.pixels, file)
+            reason = "the same pixels as another file"
+        if original is not file:
+            file.reason = reason
+            file.option = ""
+            file.copy_of = original.copy_of or original.name
 
 
-def _join_patients(files: Sequence[File]) -> None:
-    """Patient ids that share a study or a recording are one patient: a wrong join costs little, a wrong split leaks."""
+def _join_patients(files: Sequence[ExportFile]) -> None:
+    """Set the patient of each file, merging ids that share a study or a recording (union-find).
+
+    Merging is the safe choice: a wrong merge costs little, whereas a missed one leaks a patient across splits.
+    """
     parents: dict[str, str] = {}
 
-    def root(name: str) -> str:
+    def find_root(name: str) -> str:
         while (parent := parents.get(name, name)) != name:
             parents[name] = parents.get(parent, parent)
             name = parent
@@ -120,27 +137,27 @@ def _join_patients(files: Sequence[File]) -> None:
 
     for file in files:
         for shared in filter(None, (file.record.patient, file.record.person, file.record.pixels)):
-            parents[root(file.study)] = root(shared)
-    # An id without issuer is that of any issuer, unless both birth dates are known: then `person` has decided.
+            parents[find_root(file.study)] = find_root(shared)
+    # An id without an issuer matches that id from any issuer. If both birth dates are known, `person` decides instead.
     has_birth_date = {file.record.patient for file in files if file.record.person}
     patients = {file.record.patient for file in files if file.record.patient}
     for record in (file.record for file in files):
         pair = {record.patient, record.unissued}
         if pair <= patients and not pair <= has_birth_date:
-            parents[root(record.unissued)] = root(record.patient)
+            parents[find_root(record.unissued)] = find_root(record.patient)
     counts = Counter(file.record.patient for file in files if file.record.patient)
     names: dict[str, str] = {}
-    for patient, _ in counts.most_common():  # the usual spelling names the group
-        names.setdefault(root(patient), patient)
+    for patient, _ in counts.most_common():  # the most frequent id names the group
+        names.setdefault(find_root(patient), patient)
     for file in files:
-        file.group = names.setdefault(root(file.study), file.study)
+        file.group = names.setdefault(find_root(file.study), file.study)
 
 
-def remarks(files: Sequence[File]) -> list[str]:
-    """Return what was doubtful about patients and studies, a line each."""
+def list_identity_warnings(files: Sequence[ExportFile]) -> list[str]:
+    """Return one-line warnings about uncertain patients and studies."""
     used = [file for file in files if not file.reason]
     study_of = {file.name: file.study for file in files}
-    found = (
+    checks = (
         (
             [file for file in files if file.record.is_mr and file.option == "other"],
             "MR file",
@@ -167,8 +184,8 @@ def remarks(files: Sequence[File]) -> list[str]:
             "also found in another study: check in files.csv (copy_of) that the right one was kept",
         ),
     )
-    doubts = Counter(note for file in used if file.part for note in file.part.notes)
+    slice_notes = Counter(note for file in used if file.cine_slice for note in file.cine_slice.notes)
     return [
-        *(f"{counted(len(which), noun)} {what}" for which, noun, what in found if which),
-        *(f"{note} ({counted(count, 'cine')})" for note, count in doubts.items()),
+        *(f"{counted(len(affected), noun)} {problem}" for affected, noun, problem in checks if affected),
+        *(f"{note} ({counted(count, 'cine')})" for note, count in slice_notes.items()),
     ]

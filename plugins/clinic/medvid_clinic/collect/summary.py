@@ -1,4 +1,4 @@
-"""What ``data collect`` prints: counts, and what to type next."""
+"""The summary that ``data collect`` prints: counts, label coverage, and suggested next commands."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -10,38 +10,41 @@ from medvid.settings.parsing import quoted_setting
 from medvid_clinic.collect.labels import Cells
 from medvid_clinic.collect.mimic_tables import RECORDS, find_table
 from medvid_clinic.collect.scan import has_dicom
-from medvid_clinic.collect.studies import File
+from medvid_clinic.collect.studies import ExportFile
 from medvid_clinic.measurements import QUANTITIES
 from medvid_core.errors import few, quoted
 from medvid_core.plugins import registry
 from medvid_standard.formats import numbers
 
-_CLASSES = ("label", "anomaly")
+_CLASS_COLUMNS = ("label", "anomaly")
 
 
 def hint(root: Path) -> str:
-    """Return how to use a folder of DICOM files that no data set reads; empty for anything else."""
+    """Return advice for a folder of DICOM files that no data set adapter reads; empty for any other folder."""
     command = f"medvid-run data collect {quoted(root)} --out manifest.csv"
     return (
         f"It holds DICOM files. If it is a hospital export, list its cines first: {command}" if has_dicom(root) else ""
     )
 
 
-def counts(files: Sequence[File], rows: Sequence[Cells]) -> Iterator[str]:
-    """Yield what is used, and a line for each reason to leave files or measurements out."""
-    studies, patients = (len({row[name] for row in rows}) for name in ("study_id", "group_id"))
-    of = f"{counted(studies, 'study')} and {counted(patients, 'patient')}"
-    yield f"used     {counted(len(rows), 'cine')} of {of}"
+def describe_counts(files: Sequence[ExportFile], rows: Sequence[Cells]) -> Iterator[str]:
+    """Yield the number of used cines, and a line for each reason why files or measurements were excluded."""
+    num_studies = len({row["study_id"] for row in rows})
+    num_patients = len({row["group_id"] for row in rows})
+    cohort = f"{counted(num_studies, 'study')} and {counted(num_patients, 'patient')}"
+    yield f"used     {counted(len(rows), 'cine')} of {cohort}"
     reasons = Counter((file.record.kind, file.reason, file.option) for file in files if file.reason for _ in file.names)
     yield f"left out {counted(reasons.total(), 'file')}"
     for (kind, reason, option), count in reasons.most_common():
         yield f"{count:8} {kind}: {reason}" + (f" (--include {option})" if option else "")
-    unusable = Counter(each.unusable for file in files for each in file.record.measured if each.unusable)
+    unusable = Counter(
+        measurement.unusable for file in files for measurement in file.record.measured if measurement.unusable
+    )
     for reason, count in unusable.items():
         yield f"note     left out {counted(count, 'measurement')} of reports: {reason}"
 
 
-def coverage(rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
+def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
     """Yield how many studies have each label; ``columns`` are those from the user's table."""
     total = len({row["study_id"] for row in rows})
     quantities = {quantity.name: quantity for quantity in QUANTITIES}
@@ -52,34 +55,38 @@ def coverage(rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
             source = "the table" if name in columns else "reports"
             yield f"labels   {name}: {len(values)} of {total} studies, from {source}"
         elif len(methods := Counter(values)) > 1:
-            yield f"note     {name} varies: {', '.join(f'{count} {each}' for each, count in methods.most_common())}"
+            yield f"note     {name} varies: {', '.join(f'{count} {method}' for method, count in methods.most_common())}"
         if name == "label":  # the rarest first: misspellings are rare
             classes = Counter(row[name] for row in rows if row.get(name)).most_common()[::-1]
-            yield "classes  " + few([f"{each} ({counted(count, 'cine')})" for each, count in classes], 12)
+            yield "classes  " + few([f"{label} ({counted(count, 'cine')})" for label, count in classes], 12)
         if values and (quantity := quantities.get(name)):
-            middle = median(map(float, values))
-            if not quantity.typical[0] <= middle <= quantity.typical[1]:
-                yield f"note     the median {name} is {middle:g}: is it in {quantity.unit}?"
+            median_value = median(map(float, values))
+            if not quantity.typical[0] <= median_value <= quantity.typical[1]:
+                yield f"note     the median {name} is {median_value:g}: is it in {quantity.unit}?"
 
 
-def next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
-    """Yield the commands that follow: for the classes, or else for the first column of numbers."""
-    if not columns and find_table(root, RECORDS):  # MIMIC-IV-ECHO brings its own labels
+def suggest_next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
+    """Yield the commands to run next, with the class column or else the first numeric column as the target."""
+    if not columns and find_table(root, RECORDS):  # MIMIC-IV-ECHO includes labels
         yield f"next     medvid-run data check {quoted(root)} dataset=mimic-iv-echo"
         return
-    wanted = [name for name in (*_CLASSES, *columns, *(each.name for each in QUANTITIES)) if _is_target(name, rows)]
-    if not wanted:
+    targets = [
+        name
+        for name in (*_CLASS_COLUMNS, *columns, *(quantity.name for quantity in QUANTITIES))
+        if _is_target(name, rows)
+    ]
+    if not targets:
         yield "next     to train, repeat this with --labels TABLE --overwrite (classes: --columns label=COLUMN)"
         yield f"or       medvid-run predict RUN {quoted(out)} --out predictions"
         return
-    name = wanted[0]
-    if "label" in wanted and len({row["label"] for row in rows if row.get("label")}) < 2:
+    name = targets[0]
+    if "label" in targets and len({row["label"] for row in rows if row.get("label")}) < 2:
         yield "next     all labels are the same: add studies of another class to train"
     elif (patients := len({row["group_id"] for row in rows if row.get(name)})) < 3:
         yield f"next     {name} is known for {counted(patients, 'patient')}: to train, add --labels TABLE --overwrite"
         yield f"or       medvid-run predict RUN {quoted(out)} --out predictions"
     else:
-        setting = "" if name in _CLASSES else f" {quoted_setting('dataset.targets', [name])}"
+        setting = "" if name in _CLASS_COLUMNS else f" {quoted_setting('dataset.targets', [name])}"
         yield f"next     medvid-run data check {quoted(out)}{setting}"
         if "cnn-mamba" in registry().names("model"):
             yield f"then     medvid-run --model cnn-mamba --data {quoted(out)}{setting} preset=small"
@@ -87,4 +94,6 @@ def next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Sequence[s
 
 def _is_target(name: str, rows: Sequence[Cells]) -> bool:
     values = [row[name] for row in rows if row.get(name)]
-    return bool(values if name in _CLASSES else name not in ("view", "stratum") and numbers(values))
+    if name in _CLASS_COLUMNS:
+        return bool(values)
+    return name not in ("view", "stratum") and bool(numbers(values))

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from medvid_clinic.datasets.operations import PartsConfig, index_operations, labelled, open_video, read_labels
-from medvid_clinic.datasets.reading import videos_in
+from medvid_clinic.datasets.operations import PartsConfig, attach_labels, index_operations, open_video, read_labels
+from medvid_clinic.datasets.reading import find_videos
 from medvid_core.data.cases import Case, Index
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets import manifests_in, require_folder
@@ -25,13 +25,13 @@ class AutoLaparoConfig(PartsConfig):
     test: tuple[str, ...] = ("15-21",)
 
 
-def _annotated(root: Path) -> set[str]:
+def _list_annotated_videos(root: Path) -> set[str]:
     return {path.stem.removeprefix("label_") for path in root.glob("labels/label_[0-9][0-9].txt")}
 
 
 def can_read(root: Path) -> bool:
     """Whether there are videos and a table of phases, and no manifest, which would be more precise."""
-    return (root / "videos").is_dir() and bool(_annotated(root)) and not manifests_in(root)
+    return (root / "videos").is_dir() and bool(_list_annotated_videos(root)) and not manifests_in(root)
 
 
 def index(root: Path | None, config: AutoLaparoConfig) -> Index:
@@ -41,10 +41,11 @@ def index(root: Path | None, config: AutoLaparoConfig) -> Index:
         DataError: the folder is missing, or no video is usable.
     """
     folder = require_folder(root, LAYOUT)
-    paths, words = videos_in(folder / "videos"), [str(number + 1) for number in range(len(PHASES))]
+    paths = find_videos(folder / "videos")
+    class_tokens = [str(number + 1) for number in range(len(PHASES))]
 
-    def make(name: str) -> Case:
+    def make_case(name: str) -> Case:
         table = folder / "labels" / f"label_{name}.txt"
-        return labelled(open_video(paths, name, config), read_labels(table, ["phase"], words, 1, 1))
+        return attach_labels(open_video(paths, name, config), read_labels(table, ["phase"], class_tokens, 1, 1))
 
-    return index_operations(folder, LAYOUT, {*paths, *_annotated(folder)}, make, (PHASE,))
+    return index_operations(folder, LAYOUT, {*paths, *_list_annotated_videos(folder)}, make_case, (PHASE,))

@@ -1,4 +1,4 @@
-"""CholecT50: 50 laparoscopic cholecystectomies as one picture a second, of which the phases are read.
+"""CholecT50: 50 laparoscopic cholecystectomies as one image per second. Only the phase labels are read.
 
 45 of them are Cholec80's, under the same numbers, so by default both data sets hold out the same operations.
 ``annotations[frame]`` of a file of labels has 15 numbers for each action; the last is the phase, -1 if unknown.
@@ -8,8 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid_clinic.datasets import operations
-from medvid_clinic.datasets.cholec80 import PHASE, PHASES, open_pictures, public_name
-from medvid_clinic.datasets.operations import PartsConfig, index_operations, labelled
+from medvid_clinic.datasets.cholec80 import PHASE, PHASES, get_public_name, open_frame_folder
+from medvid_clinic.datasets.operations import PartsConfig, attach_labels, index_operations
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_core.io.json import parse_json
@@ -17,7 +17,7 @@ from medvid_standard.datasets import require_folder
 from medvid_standard.tables import read_label_file
 
 LAYOUT = "videos/VID01/000000.png and labels/VID01.json, as CholecT50 is published"
-_NUMBERS = 15
+_VALUES_PER_ACTION = 15
 
 
 def can_read(root: Path) -> bool:
@@ -26,40 +26,43 @@ def can_read(root: Path) -> bool:
 
 
 def index(root: Path | None, config: PartsConfig) -> Index:
-    """List the operations; no picture is opened. Output: ``phase``, with Cholec80's names.
+    """List the operations without opening any image. Output: ``phase``, with Cholec80's class names.
 
     Raises:
         DataError: the folder is missing, or no video is usable.
     """
     folder = require_folder(root, LAYOUT)
 
-    def make(name: str) -> Case:
-        case = open_pictures(folder / "videos" / name, first=0)
-        case = replace(case, split=config.part_of(name), public_name=public_name(name))
-        return labelled(case, {PHASE.name: _phases(folder / "labels" / f"{name}.json")})
+    def make_case(name: str) -> Case:
+        case = open_frame_folder(folder / "videos" / name, first_number=0)
+        case = replace(case, split=config.get_split(name), public_name=get_public_name(name))
+        return attach_labels(case, {PHASE.name: _read_phases(folder / "labels" / f"{name}.json")})
 
     names = {path.stem for pattern in ("labels/VID*.json", "videos/VID*") for path in folder.glob(pattern)}
-    return index_operations(folder, LAYOUT, names, make, (PHASE,))
+    return index_operations(folder, LAYOUT, names, make_case, (PHASE,))
 
 
 def unlabelled(root: Path | None, config: PartsConfig) -> Index:
     """List the data set itself, or else new videos at one frame a second. DataError: there are none."""
     if root is None or not can_read(root):
         return operations.unlabelled(root, config)
-    found = index(root, config)
-    return replace(found, outputs=(), cases=tuple(replace(case, frame_targets={}) for case in found.cases))
+    labelled_index = index(root, config)
+    return replace(
+        labelled_index, outputs=(), cases=tuple(replace(case, frame_targets={}) for case in labelled_index.cases)
+    )
 
 
-def _phases(path: Path) -> dict[int, int]:
+def _read_phases(path: Path) -> dict[int, int]:
     """Return the phase of each second whose actions agree on one."""
-    found = {}
+    phase_by_second = {}
     try:
         for second, actions in parse_json(read_label_file(path))["annotations"].items():
-            if any(len(action) != _NUMBERS or action[-1] not in range(-1, len(PHASES)) for action in actions):
-                raise ValueError(f"frame {second} needs {_NUMBERS} numbers per action, the last from -1 to 6")
-            if len(phases := {int(action[-1]) for action in actions} - {-1}) == 1:
-                found[int(second)] = phases.pop()
+            if any(len(action) != _VALUES_PER_ACTION or action[-1] not in range(-1, len(PHASES)) for action in actions):
+                raise ValueError(f"frame {second} needs {_VALUES_PER_ACTION} numbers per action, the last from -1 to 6")
+            phases = {int(action[-1]) for action in actions} - {-1}
+            if len(phases) == 1:
+                phase_by_second[int(second)] = phases.pop()
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise_if_unavailable(error, str(path))
         raise DataError(f"{path} cannot be read as labels of CholecT50 ({error}). Download it again.") from error
-    return found
+    return phase_by_second

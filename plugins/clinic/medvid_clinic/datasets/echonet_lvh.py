@@ -15,7 +15,7 @@ from pathlib import Path
 
 from medvid.faults import together
 from medvid.formatting import counted
-from medvid_clinic.datasets.reading import open_cases, videos_in
+from medvid_clinic.datasets.reading import find_videos, open_cases
 from medvid_core.data.cases import Case, Index, Point
 from medvid_core.data.readers.formats import format_named
 from medvid_core.errors import DataError, few
@@ -38,12 +38,12 @@ LINES = ("IVSd", "LVIDd", "LVIDs", "LVPWd")
 POINTS = OutputSpec(name="points", task="points", classes=tuple(line + end for line in LINES for end in ENDS))
 MEASUREMENTS = OutputSpec(name="measurements", task="regression", classes=LINES)
 
-_PLACE = ("frame", "x1", "y1", "x2", "y2", "width", "height")
+_POSITION_COLUMNS = ("frame", "x1", "y1", "x2", "y2", "width", "height")
 
 
 @dataclass(frozen=True)
-class _Line:
-    """A row of the table; unknown numbers are NaN."""
+class _CaliperLine:
+    """One measurement line, as a row of the table. Unknown numbers are NaN."""
 
     split: str
     fps: float
@@ -57,18 +57,18 @@ class _Line:
     height: float
 
     @property
-    def pixels(self) -> float:
+    def length_pixels(self) -> float:
         """Its length in the table's pixels."""
         return math.hypot(self.x2 - self.x1, self.y2 - self.y1)
 
-    def is_in(self, frames: int) -> bool:
-        """Whether it can be placed in a video of this length."""
-        return 0 <= self.frame < frames and self.pixels > 0 and self.width > 0 and self.height > 0
+    def fits_video(self, num_frames: int) -> bool:
+        """Whether the line has valid coordinates, and its frame exists in a video of this length."""
+        return 0 <= self.frame < num_frames and self.length_pixels > 0 and self.width > 0 and self.height > 0
 
-    def ends(self, height: int, width: int) -> list[Point]:
+    def get_endpoints(self, height: int, width: int) -> list[Point]:
         """Return the ends in a video of this size, the upper one first: a line may have been drawn either way."""
-        both = sorted([(self.y1, self.x1), (self.y2, self.x2)])
-        return [((x + 0.5) * width / self.width - 0.5, (y + 0.5) * height / self.height - 0.5) for y, x in both]
+        endpoints = sorted([(self.y1, self.x1), (self.y2, self.x2)])
+        return [((x + 0.5) * width / self.width - 0.5, (y + 0.5) * height / self.height - 0.5) for y, x in endpoints]
 
 
 def can_read(root: Path) -> bool:
@@ -87,66 +87,78 @@ def index(root: Path | None, config: NoSettings) -> Index:
     """
     root = require_folder(root, LAYOUT)
     listing = Listing(root, LAYOUT)
-    measured = _read_lines(root / TABLE, listing.notes)
+    lines_by_video = _read_lines(root / TABLE, listing.notes)
     batches = [folder for folder in list_folders(root) if folder.name.lower().startswith("batch")]
-    paths = {name: path for folder in batches for name, path in videos_in(folder).items()}
-    cases = open_cases(list(measured), lambda name: _case(name, paths.get(name), measured[name]), listing)
-    lost = [
+    paths = {name: path for folder in batches for name, path in find_videos(folder).items()}
+    cases = open_cases(
+        list(lines_by_video), lambda name: _make_case(name, paths.get(name), lines_by_video[name]), listing
+    )
+    without_points = [
         f"{calc} of {case.case_id}"
         for case in cases
-        for calc, line in measured[case.case_id].items()
-        if not line.is_in(case.frames)
+        for calc, line in lines_by_video[case.case_id].items()
+        if not line.fits_video(case.frames)
     ]
-    note = f"no points for {counted(len(lost), 'measurement')} without ends, or past the last frame: {few(lost)}"
-    if lost:
+    note = (
+        f"no points for {counted(len(without_points), 'measurement')} without ends, or past the last frame: "
+        f"{few(without_points)}"
+    )
+    if without_points:
         listing.notes.append(note)
     return listing.make_index(cases, (POINTS, MEASUREMENTS))
 
 
-def _read_lines(table: Path, notes: list[Note]) -> dict[str, dict[str, _Line]]:
+def _read_lines(table: Path, notes: list[Note]) -> dict[str, dict[str, _CaliperLine]]:
     """Return the first line of each kind in `LINES`, by video."""
-    found: dict[str, dict[str, _Line]] = {}
+    lines_by_video: dict[str, dict[str, _CaliperLine]] = {}
     with together() as checked:
-        columns = ("hashedfilename", "calc", "calcvalue", *_PLACE, "split")
+        columns = ("hashedfilename", "calc", "calcvalue", *_POSITION_COLUMNS, "split")
         for number, row in read_table(table, columns, optional=("fps",), notes=notes):
-            where, split = f"{table}, row {number}", row["split"].lower()
+            location = f"{table}, row {number}"
+            split = row["split"].lower()
             with checked():
                 if split not in SPLITS:
-                    raise DataError(f"{where}: the split {split!r} is not train, val or test.")
-                cells = {column: read_number(row, column, where) for column in ("fps", "calcvalue", *_PLACE)}
-                line = _Line(split, **{column: math.nan if cell is None else cell for column, cell in cells.items()})
-                lines = found.setdefault(row["hashedfilename"].removesuffix(".avi"), {})
+                    raise DataError(f"{location}: the split {split!r} is not train, val or test.")
+                cells = {
+                    column: read_number(row, column, location) for column in ("fps", "calcvalue", *_POSITION_COLUMNS)
+                }
+                line = _CaliperLine(
+                    split, **{column: math.nan if cell is None else cell for column, cell in cells.items()}
+                )
+                lines = lines_by_video.setdefault(row["hashedfilename"].removesuffix(".avi"), {})
                 if row["calc"] in LINES and line.calcvalue > 0:
                     lines.setdefault(row["calc"], line)
-    return found
+    return lines_by_video
 
 
-def _case(name: str, path: Path | None, lines: Mapping[str, _Line]) -> Case:
+def _make_case(name: str, path: Path | None, lines: Mapping[str, _CaliperLine]) -> Case:
     if path is None:
         raise DataError(f"{TABLE} names it, but no folder Batch… holds it")
     if not lines:
         raise DataError(f"it has no value for any of {', '.join(LINES)}")
     if len({line.split for line in lines.values()}) > 1:
         raise DataError(f"its rows in {TABLE} name different splits")
-    case, first = Media("video", (path,)).case(name), next(iter(lines.values()))
+    case = Media("video", (path,)).case(name)
+    first_line = next(iter(lines.values()))
     height, width = format_named("video").size(str(path))
-    placed = {calc: line for calc, line in lines.items() if line.is_in(case.frames)}
+    valid_lines = {calc: line for calc, line in lines.items() if line.fits_video(case.frames)}
     points: dict[int, list[Point]] = {}
-    for calc, line in placed.items():
+    for calc, line in valid_lines.items():
         start = 2 * LINES.index(calc)
-        of_frame = points.setdefault(int(line.frame), [(math.nan, math.nan)] * len(POINTS.classes))
-        of_frame[start : start + 2] = line.ends(height, width)
-    if placed:
-        mm = [(10 * line.calcvalue / line.pixels, line) for line in placed.values()]
-        of_row = statistics.median(size * line.height / height for size, line in mm)
-        of_column = statistics.median(size * line.width / width for size, line in mm)
-        marks = {frame: tuple(each) for frame, each in sorted(points.items())}
-        case = replace(case, points={POINTS.name: marks}, spacing=(of_row, of_column))
+        frame_points = points.setdefault(int(line.frame), [(math.nan, math.nan)] * len(POINTS.classes))
+        frame_points[start : start + 2] = line.get_endpoints(height, width)
+    if valid_lines:
+        # The table's pixel size in mm, estimated from each line, is rescaled to the size of the video.
+        pixel_sizes = [(10 * line.calcvalue / line.length_pixels, line) for line in valid_lines.values()]
+        row_spacing = statistics.median(size * line.height / height for size, line in pixel_sizes)
+        column_spacing = statistics.median(size * line.width / width for size, line in pixel_sizes)
+        points_by_frame = {frame: tuple(coordinates) for frame, coordinates in sorted(points.items())}
+        case = replace(case, points={POINTS.name: points_by_frame}, spacing=(row_spacing, column_spacing))
     return replace(
         case,
-        split=first.split,
-        fps=first.fps if first.fps > 0 else case.fps,
-        times_s=() if first.fps > 0 else case.times_s,
+        split=first_line.split,
+        fps=first_line.fps if first_line.fps > 0 else case.fps,
+        times_s=() if first_line.fps > 0 else case.times_s,
         view="PLAX",
         targets={MEASUREMENTS.name: tuple(lines[calc].calcvalue if calc in lines else math.nan for calc in LINES)},
     )

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from medvid.faults import together
 from medvid.settings.parsing import quoted_setting
-from medvid_clinic.datasets.reading import open_cases, videos_in
+from medvid_clinic.datasets.reading import find_videos, open_cases
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.remarks import Note
@@ -49,53 +49,64 @@ def can_read(root: Path) -> bool:
 def index(root: Path | None, config: PediatricConfig) -> Index:
     """List the cases, ``<view>/<file name>``; the header of every video is opened.
 
-    Both views of an examination are one study. If the folds put a child into several parts, it stays in the last of
-    train, val and test, and its other videos are left out: so the test part is always the published one. Metadata:
-    ``sex``, ``age``, ``weight``, ``height``.
+    Both views of an examination are one study. If the folds put a child into several splits, it stays in the last of
+    train, val and test, and its other videos are excluded. The test split is therefore always the published one.
+    Metadata: ``sex``, ``age``, ``weight``, ``height``.
 
     Raises:
         DataError: the folder or a table is missing or wrong, or no video is usable.
     """
     root = require_folder(root, LAYOUT)
-    there = [view for view in VIEWS if (root / view / "FileList.csv").is_file()]
-    if missing := [view for view in config.views if view not in there]:
-        advice = f"Add it, or set {quoted_setting('dataset.views', there[:1])}" if there else f"Expected: {LAYOUT}"
+    available_views = [view for view in VIEWS if (root / view / "FileList.csv").is_file()]
+    if missing := [view for view in config.views if view not in available_views]:
+        advice = (
+            f"Add it, or set {quoted_setting('dataset.views', available_views[:1])}"
+            if available_views
+            else f"Expected: {LAYOUT}"
+        )
         raise DataError(f"{root / missing[0] / 'FileList.csv'} does not exist. {advice}.")
-    listing = Listing(root, LAYOUT, left_out={f"{view}/*": "" for view in there if view not in config.views})
-    listed = [case for view in there for case in _listed(root / view, config, listing.notes)]
-    part_of = {case.group_id: part for part in SPLITS for case in listed if case.split == part}
-    chosen = {case.case_id: case for case in listed if case.view in config.views}
+    listing = Listing(root, LAYOUT, left_out={f"{view}/*": "" for view in available_views if view not in config.views})
+    listed_cases = [case for view in available_views for case in _read_file_list(root / view, config, listing.notes)]
+    split_by_patient = {case.group_id: split for split in SPLITS for case in listed_cases if case.split == split}
+    selected_cases = {case.case_id: case for case in listed_cases if case.view in config.views}
     listing.unwanted = {
-        name: f"the same child is in the {part_of[case.group_id]} fold"
-        for name, case in chosen.items()
-        if case.split != part_of[case.group_id]
+        name: f"the same child is in the {split_by_patient[case.group_id]} fold"
+        for name, case in selected_cases.items()
+        if case.split != split_by_patient[case.group_id]
     }
-    paths = {f"{view}/{name}": path for view in there for name, path in videos_in(root / view / "Videos").items()}
+    paths = {
+        f"{view}/{name}": path for view in available_views for name, path in find_videos(root / view / "Videos").items()
+    }
 
-    def opened(name: str) -> Case:
+    def open_case(name: str) -> Case:
         if name not in paths:
             raise DataError("FileList.csv names it, but there is no such video in the folder Videos")
-        media, row = Media("video", (paths[name],)), chosen[name]
-        stated = ("case_id", "group_id", "study_id", "split", "view", "targets", "metadata")
-        return media.measure().case(streams={"video": media.source()}, **{key: getattr(row, key) for key in stated})
+        media = Media("video", (paths[name],))
+        row = selected_cases[name]
+        table_fields = ("case_id", "group_id", "study_id", "split", "view", "targets", "metadata")
+        return media.measure().case(
+            streams={"video": media.source()}, **{key: getattr(row, key) for key in table_fields}
+        )
 
-    cases = open_cases([name for name in chosen if name not in listing.unwanted], opened, listing)
+    cases = open_cases([name for name in selected_cases if name not in listing.unwanted], open_case, listing)
     return listing.make_index(cases, (EJECTION_FRACTION,))
 
 
-def _listed(folder: Path, config: PediatricConfig, notes: list[Note]) -> list[Case]:
+def _read_file_list(folder: Path, config: PediatricConfig, notes: list[Note]) -> list[Case]:
     """Return the cases that the table of a view lists, still without their videos."""
-    table, cases = folder / "FileList.csv", []
+    table = folder / "FileList.csv"
+    cases = []
     with together() as checked:
         for number, row in read_table(table, ("filename", "ef", "split"), notes=notes):
-            where, name = f"{table}, row {number}", row["filename"].removesuffix(".avi")
+            location = f"{table}, row {number}"
+            name = row["filename"].removesuffix(".avi")
             with checked():
-                fold = read_number(row, "split", where)
-                ef = read_number(row, "ef", where)
+                fold = read_number(row, "split", location)
+                ef = read_number(row, "ef", location)
                 if fold is None or fold not in FOLDS:
-                    raise DataError(f"{where}: the split {row['split']!r} is not a fold from 0 to 9.")
+                    raise DataError(f"{location}: the split {row['split']!r} is not a fold from 0 to 9.")
                 if name.count("-") != 2:
-                    raise DataError(f"{where}: {name!r} is not patient-study-clip. Keep the published file names.")
+                    raise DataError(f"{location}: {name!r} is not patient-study-clip. Keep the published file names.")
                 case = Case(
                     case_id=f"{folder.name}/{name}",
                     group_id=name.partition("-")[0],

@@ -15,7 +15,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 
 from medvid.measuring.vocabulary import term
-from medvid_clinic.collect.mimic_tables import FIELDS, MEASUREMENTS, RECORDS, STUDIES, find_table, number_of, rows_of
+from medvid_clinic.collect.mimic_tables import (
+    FIELDS,
+    MEASUREMENTS,
+    RECORDS,
+    STUDIES,
+    find_table,
+    get_measurement,
+    iterate_rows,
+)
 from medvid_core.config.settings import check_setting
 from medvid_core.data.cases import Case, Index, Source, Target
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
@@ -43,7 +51,7 @@ class MimicConfig:
         ordinal: the classes are grades, which rise in the order in which the file ``grades`` lists them.
         test_types: the kinds of examination whose reports are used.
         include: cines to use besides B-mode at rest, as for ``data collect``: ``colour``, ``short``.
-        views: a CSV file with the columns file and view, such as a view classifier's answers.
+        views: a CSV file with the columns file and view, such as a view classifier's predictions.
         fixed_split: split patients by a hash of ``subject_id``, so that every user gets the same split; false: use the
             settings ``split.…``.
     """
@@ -70,10 +78,12 @@ def can_read(root: Path) -> bool:
     return find_table(root, RECORDS) is not None
 
 
-def split_of(subject: str) -> str:
-    """Return a patient's part by EchoAlign's rule: the first 64 bits of SHA-256, below 0.2 test and below 0.3 val."""
-    share = int(hashlib.sha256(subject.encode()).hexdigest()[:16], 16) / 2**64
-    return "test" if share < 0.2 else "val" if share < 0.3 else "train"
+def assign_split(subject: str) -> str:
+    """Return a patient's split by EchoAlign's rule: the first 64 bits of SHA-256 of the id, scaled to [0, 1)."""
+    fraction = int(hashlib.sha256(subject.encode()).hexdigest()[:16], 16) / 2**64
+    if fraction < 0.2:
+        return "test"
+    return "val" if fraction < 0.3 else "train"
 
 
 def index(root: Path | None, config: MimicConfig) -> Index:
@@ -84,30 +94,34 @@ def index(root: Path | None, config: MimicConfig) -> Index:
     """
     root = require_folder(root, LAYOUT)
     names = tuple(dict.fromkeys(config.targets)) or (() if config.label else ("ejection_fraction",))
-    reports, notes = _reports(root, config, (*names, config.label))
+    reports, notes = _read_reports(root, config, (*names, config.label))
     targets: dict[str, dict[str, Target]] = defaultdict(dict)
     outputs = [OutputSpec(name=name, task="regression", classes=(name,)) for name in names]
     for name in names:
-        values = {study: number_of(report, name) for study, report in reports.items()}
-        notes.append(f"{name} of studies: {_tally(Counter(source for _, source in values.values()))}")
+        values = {study: get_measurement(report, name) for study, report in reports.items()}
+        notes.append(f"{name} of studies: {_format_counts(Counter(source for _, source in values.values()))}")
         for study, (value, _) in values.items():
             if value is not None:
                 targets[study][name] = value
     if config.label:
-        output, labels, note = _classes(reports, config)
+        output, labels, note = _build_class_labels(reports, config)
         outputs.insert(0, output)
         notes.append(note)
         for study, label in labels.items():
             targets[study][output.name] = label
-    if lacking := [each.name for each in outputs if not any(each.name in known for known in targets.values())]:
-        raise DataError(f"No study in {root} has a {lacking[0]}: {'; '.join(notes)}. For words, use dataset.label.")
-    found = _cines(root, config, targets)
+    if empty_outputs := [
+        spec.name for spec in outputs if not any(spec.name in study_targets for study_targets in targets.values())
+    ]:
+        raise DataError(
+            f"No study in {root} has a {empty_outputs[0]}: {'; '.join(notes)}. For words, use dataset.label."
+        )
+    cine_index = _index_cines(root, config, targets)
     cases = []
-    for case in found.cases:
+    for case in cine_index.cases:
         quality = reports[case.study_id].get("technical_quality", "")
         cases.append(replace(case, targets=targets[case.study_id], metadata={**case.metadata, "quality": quality}))
     return replace(
-        found, cases=tuple(cases), outputs=tuple(outputs), notes=(*make_remarks("note", notes), *found.notes)
+        cine_index, cases=tuple(cases), outputs=tuple(outputs), notes=(*make_remarks("note", notes), *cine_index.notes)
     )
 
 
@@ -117,109 +131,125 @@ def unlabelled(root: Path | None, config: MimicConfig) -> Index:
     Raises:
         DataError: that list is missing, or no cine is usable.
     """
-    return _cines(require_folder(root, LAYOUT), config, None)
+    return _index_cines(require_folder(root, LAYOUT), config, None)
 
 
-def _tally(counts: Counter[str]) -> str:
-    return ", ".join(f"{count} {what}" for what, count in counts.most_common()) or "none"
+def _format_counts(counts: Counter[str]) -> str:
+    return ", ".join(f"{count} {description}" for description, count in counts.most_common()) or "none"
 
 
-def _reports(root: Path, config: MimicConfig, wanted: Collection[str]) -> tuple[Reports, list[str]]:
+def _read_reports(root: Path, config: MimicConfig, required_fields: Collection[str]) -> tuple[Reports, list[str]]:
     """Return the reports of the chosen kinds of examination, and a note on the other studies."""
-    links = {
-        strip_decimal_zeros(study): strip_decimal_zeros(link)
-        for study, link in rows_of(root, STUDIES, "study_id", "measurement_id")
+    report_id_by_study = {
+        strip_decimal_zeros(study): strip_decimal_zeros(report_id)
+        for study, report_id in iterate_rows(root, STUDIES, "study_id", "measurement_id")
     }
-    filled: dict[str, dict[str, str]] = {link: {} for link in links.values() if link not in UNKNOWN}
-    kinds, fields = {}, {"", *FIELDS}
+    results_by_report: dict[str, dict[str, str]] = {
+        report_id: {} for report_id in report_id_by_study.values() if report_id not in UNKNOWN
+    }
+    test_type_by_report = {}
+    fields = {"", *FIELDS}
     columns = ("measurement_id", "test_type", "measurement", "result")
-    for link, kind, field, result in rows_of(root, MEASUREMENTS, *columns):
-        if (link := link.removesuffix(".0")) in filled:
-            kinds[link] = kind.lower()
+    for report_id, test_type, field, result in iterate_rows(root, MEASUREMENTS, *columns):
+        report_id = report_id.removesuffix(".0")
+        if report_id in results_by_report:
+            test_type_by_report[report_id] = test_type.lower()
             fields.add(field)
             if result.strip() not in UNKNOWN:
-                filled[link][field] = result.strip()
-    if unknown := [name for name in wanted if name not in fields]:
-        known = few(sorted(fields - {""}), 30)
-        raise DataError(f"No report has a field {unknown[0]!r}.{did_you_mean(unknown[0], fields)} There are: {known}.")
-    chosen = {kind.lower() for kind in config.test_types}
-    reports = {study: filled[link] for study, link in links.items() if kinds.get(link) in chosen}
-    others = Counter(
-        f"of type {kinds[link]} (see dataset.test_types)" if link in kinds else "without a report"
-        for study, link in links.items()
+                results_by_report[report_id][field] = result.strip()
+    if unknown := [name for name in required_fields if name not in fields]:
+        available = few(sorted(fields - {""}), 30)
+        raise DataError(
+            f"No report has a field {unknown[0]!r}.{did_you_mean(unknown[0], fields)} There are: {available}."
+        )
+    test_types = {kind.lower() for kind in config.test_types}
+    reports = {
+        study: results_by_report[report_id]
+        for study, report_id in report_id_by_study.items()
+        if test_type_by_report.get(report_id) in test_types
+    }
+    exclusion_counts = Counter(
+        f"of type {test_type_by_report[report_id]} (see dataset.test_types)"
+        if report_id in test_type_by_report
+        else "without a report"
+        for study, report_id in report_id_by_study.items()
         if study not in reports
     )
-    return reports, [f"studies left out: {_tally(others)}"] if others else []
+    return reports, [f"studies left out: {_format_counts(exclusion_counts)}"] if exclusion_counts else []
 
 
-def _classes(reports: Reports, config: MimicConfig) -> tuple[OutputSpec, dict[str, int], str]:
-    """Return the output for a field of words, the class of each study, and a note that records the grades."""
-    words = {study: report[config.label] for study, report in reports.items() if config.label in report}
-    meaning = {word: word for word in sorted(words.values())}
+def _build_class_labels(reports: Reports, config: MimicConfig) -> tuple[OutputSpec, dict[str, int], str]:
+    """Return the output spec for a text field, the class index of each study, and a note that lists the grades."""
+    text_by_study = {study: report[config.label] for study, report in reports.items() if config.label in report}
+    class_by_text = {text: text for text in sorted(text_by_study.values())}
     note = (
-        f"{config.label} is filled in for {len(words)} of {len(reports)} reports; an empty field is unknown, not "
-        "normal, so negatives are selected"
+        f"{config.label} is filled in for {len(text_by_study)} of {len(reports)} reports; an empty field is unknown, "
+        "not normal, so negatives are selected"
     )
     if config.grades:
         grades = open_table(Path(config.grades), ("result", "label"))
-        meant = grades.column("label").classes()
-        meaning = {row["result"]: meant.get(row["label"], "") for _, row in grades.rows}
+        class_names = grades.column("label").classes()
+        class_by_text = {row["result"]: class_names.get(row["label"], "") for _, row in grades.rows}
         note = "; ".join([note, *map(str, grades.notes)])
-        if unknown := sorted({*words.values()} - {*meaning}):
+        if unknown := sorted({*text_by_study.values()} - {*class_by_text}):
             raise DataError(f"{config.grades} lacks {unknown}. Add a row for each; an empty label leaves it out.")
-        note += "; " + ", ".join(f"{word} → {label or 'left out'}" for word, label in meaning.items())
-    classes = tuple(dict.fromkeys(filter(None, meaning.values())))
+        note += "; " + ", ".join(f"{text} → {label or 'left out'}" for text, label in class_by_text.items())
+    classes = tuple(dict.fromkeys(filter(None, class_by_text.values())))
     if len(classes) < 2:
         raise DataError(
             f"There must be two classes or more, not {list(classes)}: {note}. Choose another dataset.label."
         )
     output = OutputSpec(name="label", task="ordinal" if config.ordinal else "classification", classes=classes)
-    return output, {study: classes.index(meaning[word]) for study, word in words.items() if meaning[word]}, note
+    return (
+        output,
+        {study: classes.index(class_by_text[text]) for study, text in text_by_study.items() if class_by_text[text]},
+        note,
+    )
 
 
-def _stem(path: str) -> str:
+def _get_stem(path: str) -> str:
     return PurePosixPath(path.replace("\\", "/")).stem
 
 
-def _views(table: str, files: Collection[str], notes: list[Note]) -> dict[str, str]:
-    """Name of a file without its ending → its view."""
+def _read_views(table: str, files: Collection[str], notes: list[Note]) -> dict[str, str]:
+    """Read a table of views, as file name without suffix → view."""
     views = {}
     for _, row in read_table(Path(table), ("file", "view"), notes=notes):
-        known = term(row["view"], "view")
-        views[_stem(row["file"])] = known.name if known else row["view"]
-    if views.keys().isdisjoint(map(_stem, files)):
+        view_term = term(row["view"], "view")
+        views[_get_stem(row["file"])] = view_term.name if view_term else row["view"]
+    if views.keys().isdisjoint(map(_get_stem, files)):
         raise DataError(f"No row of {table} names a file that is used. Write names such as 94106955_0001.dcm.")
     return views
 
 
-def _cines(root: Path, config: MimicConfig, studies: Collection[str] | None) -> Index:
+def _index_cines(root: Path, config: MimicConfig, studies: Collection[str] | None) -> Index:
     """List the usable cines of some studies, or of all, without labels."""
     from medvid.system.progress import Progress
     from medvid_clinic.collect.scan import scan
-    from medvid_clinic.collect.studies import judge
-    from medvid_clinic.collect.tables import visit_days
+    from medvid_clinic.collect.studies import select_files
+    from medvid_clinic.collect.tables import compute_visit_days
 
     folder = "files/" if (root / "files").is_dir() else ""
-    listed = {
+    all_files = {
         folder + path.lstrip("/").removeprefix("files/"): (strip_decimal_zeros(subject), strip_decimal_zeros(study))
-        for subject, study, path in rows_of(root, RECORDS, "subject_id", "study_id", "dicom_filepath")
+        for subject, study, path in iterate_rows(root, RECORDS, "subject_id", "study_id", "dicom_filepath")
     }
-    owners = {name: owner for name, owner in listed.items() if studies is None or owner[1] in studies}
+    selected_files = {name: ids for name, ids in all_files.items() if studies is None or ids[1] in studies}
     notes: list[Note] = []
-    views = _views(config.views, owners, notes) if config.views else {}
+    views = _read_views(config.views, selected_files, notes) if config.views else {}
     with Progress(enabled=os.environ.get("RANK", "0") == "0") as progress:
-        records = scan(root, sorted(owners), progress)
-    for name, record in records.items():  # the tables know best
-        record.patient, record.study = owners[name]
-    files = judge(records, config.include)
+        records = scan(root, sorted(selected_files), progress)
+    for name, record in records.items():  # the ids in the tables override those in the headers
+        record.patient, record.study = selected_files[name]
+    files = select_files(records, config.include)
     used = [file for file in files if not file.reason]
-    days = visit_days(used)
+    days = compute_visit_days(used)
     cases = [
         Case(
-            case_id=_stem(file.name),
+            case_id=_get_stem(file.name),
             group_id=file.record.patient,
             study_id=file.study,
-            split=split_of(file.record.patient) if config.fixed_split else None,
+            split=assign_split(file.record.patient) if config.fixed_split else None,
             streams={"video": Source(reader="dicom", paths=(str(root / file.name),))},
             frames=file.record.frames,
             fps=file.record.fps,
@@ -227,17 +257,19 @@ def _cines(root: Path, config: MimicConfig, studies: Collection[str] | None) -> 
             regions=file.record.regions,
             modality="US",
             times_s=file.record.times_s,
-            view=views.get(_stem(file.name), file.record.view),
+            view=views.get(_get_stem(file.name), file.record.view),
             visit_time=days.get(file.study, ""),
             metadata=file.record.metadata,
         )
         for file in used
     ]
-    skipped = {_stem(file.name): file.reason for file in files if file.record.kind == "damaged"}
-    others = Counter(f"({file.reason})" for file in files if file.reason and file.record.kind != "damaged")
-    note = f"files left out: {_tally(others)}"
+    skipped = {_get_stem(file.name): file.reason for file in files if file.record.kind == "damaged"}
+    exclusion_counts = Counter(f"({file.reason})" for file in files if file.reason and file.record.kind != "damaged")
+    note = f"files left out: {_format_counts(exclusion_counts)}"
     if not cases and not skipped:
         raise DataError(f"No usable cine in {root}; {note}. Download more of files/.")
-    left_out = dict.fromkeys(listed, "their studies have no label") | dict.fromkeys(owners, "")  # see the note
-    found = make_index(cases, (), skipped, root, LAYOUT, left_out=left_out)
-    return replace(found, notes=(*notes, Remark("note", note)) if others else tuple(notes))
+    excluded = dict.fromkeys(all_files, "their studies have no label") | dict.fromkeys(
+        selected_files, ""
+    )  # see the note
+    cine_index = make_index(cases, (), skipped, root, LAYOUT, left_out=excluded)
+    return replace(cine_index, notes=(*notes, Remark("note", note)) if exclusion_counts else tuple(notes))

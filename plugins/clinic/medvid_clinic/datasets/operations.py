@@ -1,4 +1,4 @@
-"""What data sets of operations share: videos read at one frame a second, and parts by the number of a video."""
+"""Shared code of the surgical data sets: videos are subsampled to one frame a second, and split by video number."""
 
 import math
 import re
@@ -11,7 +11,7 @@ import numpy as np
 
 from medvid.formatting import counted
 from medvid.media import video
-from medvid_clinic.datasets.reading import open_cases, videos_in
+from medvid_clinic.datasets.reading import find_videos, open_cases
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.errors import ConfigError, DataError, few, raise_if_unavailable
@@ -19,12 +19,12 @@ from medvid_core.specs import OutputSpec
 from medvid_standard.datasets import Listing, natural_key, require_folder
 from medvid_standard.tables import read_label_file
 
-_SPACES = str.maketrans(',;"', "   ")  # in a table that a spreadsheet has saved again
+_DELIMITERS_TO_SPACES = str.maketrans(',;"', "   ")  # in a table that a spreadsheet has saved again
 
-SLACK_S = 2
+LABEL_TOLERANCE_S = 2
 """Labels may end this many seconds before or after their video: the published ones are off by one."""
 
-Labels = Mapping[str, Mapping[int, int]]
+FrameLabels = Mapping[str, Mapping[int, int]]
 """Name of an output → second, from 0 → class."""
 
 
@@ -41,30 +41,33 @@ class PartsConfig:
     test: tuple[str, ...] = ("41-80",)
 
     def __post_init__(self) -> None:
-        if both := self._numbers("val") & self._numbers("test"):
-            raise ConfigError(f"Video {min(both)} is in dataset.val and in dataset.test. Set both, without overlap.")
+        if overlap := self._parse_numbers("val") & self._parse_numbers("test"):
+            raise ConfigError(f"Video {min(overlap)} is in dataset.val and in dataset.test. Set both, without overlap.")
 
-    def _numbers(self, part: str) -> set[int]:
-        found: set[int] = set()
-        for word in getattr(self, part):
-            ends = re.fullmatch(r"([0-9]{1,4})(?:-([0-9]{1,4}))?", str(word))
-            if not ends or not (numbers := range(int(ends[1]), int(ends[2] or ends[1]) + 1)):
-                raise ConfigError(f"dataset.{part}: {word!r} is neither a number nor a range such as 41-80.")
-            found.update(numbers)
-        return found
+    def _parse_numbers(self, split: str) -> set[int]:
+        video_numbers: set[int] = set()
+        for entry in getattr(self, split):
+            match = re.fullmatch(r"([0-9]{1,4})(?:-([0-9]{1,4}))?", str(entry))
+            numbers = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
+            if not numbers:
+                raise ConfigError(f"dataset.{split}: {entry!r} is neither a number nor a range such as 41-80.")
+            video_numbers.update(numbers)
+        return video_numbers
 
-    def part_of(self, name: str) -> str:
-        """Return the part of a video: ``train``, ``val`` or ``test``."""
-        return next((part for part in ("val", "test") if number_of(name) in self._numbers(part)), "train")
+    def get_split(self, name: str) -> str:
+        """Return the split of a video: ``train``, ``val`` or ``test``."""
+        return next(
+            (split for split in ("val", "test") if parse_video_number(name) in self._parse_numbers(split)), "train"
+        )
 
 
-def number_of(name: str) -> int | None:
+def parse_video_number(name: str) -> int | None:
     """Return the number that the name of a video ends with."""
     digits = re.search(r"[0-9]+$", name)
     return int(digits[0]) if digits else None
 
 
-def by_second(path: Path) -> Case:
+def subsample_to_one_fps(path: Path) -> Case:
     """Return a video as a case whose frame k is the one nearest to second k.
 
     Raises:
@@ -75,7 +78,7 @@ def by_second(path: Path) -> Case:
         raise DataError(f"{path} states no frame rate of at least 1 a second. Use the published video.")
     nearest = (round(second * info.fps) for second in range(math.ceil(info.frames / info.fps)))
     frames = tuple(frame for frame in nearest if frame < info.frames)
-    if info.times_s:  # the rate varies
+    if info.times_s:  # variable frame rate
         times = np.asarray(info.times_s) - info.times_s[0]
         frames = tuple(np.searchsorted((times[1:] + times[:-1]) / 2, np.arange(int(times[-1]) + 1)).tolist())
     source = Source(reader=f"{__name__}:read_seconds", paths=(str(path),), options=frames if info.times_s else info.fps)
@@ -95,21 +98,23 @@ def read_seconds(source: Source, frames: Sequence[int]) -> Array:
 read_seconds.by_frame = True  # type: ignore[attr-defined]
 
 
-def read_labels(table: Path, columns: Sequence[str], words: Sequence[str], first: int, step: int) -> Labels:
+def read_labels(
+    table: Path, columns: Sequence[str], class_tokens: Sequence[str], first_frame: int, fps: int
+) -> FrameLabels:
     """Read the class of every whole second from a table whose first column is ``Frame``.
 
     Args:
-        table: the file.
-        columns: those to read, in lower case.
-        words: how the classes are written, in order.
-        first: number of the first frame.
-        step: frames per second.
+        table: the path of the table.
+        columns: the columns to read, in lower case.
+        class_tokens: the text of each class in the table, in the order of the classes.
+        first_frame: the number of the first frame.
+        fps: frames per second.
 
     Raises:
         DataError: the table or a column is missing, or a cell is wrong.
     """
     try:  # split by hand: Cholec80 has millions of rows, of which one in 25 is needed
-        lines = read_label_file(table).translate(_SPACES).splitlines()
+        lines = read_label_file(table).translate(_DELIMITERS_TO_SPACES).splitlines()
     except OSError as error:
         if not isinstance(error, FileNotFoundError):
             raise_if_unavailable(error, str(table))
@@ -117,50 +122,63 @@ def read_labels(table: Path, columns: Sequence[str], words: Sequence[str], first
     header = lines[0].lower().split() if lines else []
     if header[:1] != ["frame"] or not set(columns) <= set(header):
         raise DataError(f"{table} must have the columns frame, {', '.join(columns)}. Download it again.")
-    found: dict[str, dict[int, int]] = {column: {} for column in columns}
-    for number, cells in enumerate(map(str.split, lines[1:]), 2):
+    labels: dict[str, dict[int, int]] = {column: {} for column in columns}
+    for row_number, cells in enumerate(map(str.split, lines[1:]), 2):
         if not cells:
             continue
-        if not cells[0].isdecimal() or int(cells[0]) < first:
-            raise DataError(f"{table}, row {number}: {cells[0]!r} is not the number of a frame, counted from {first}.")
-        second, between = divmod(int(cells[0]) - first, step)
-        if between:
+        if not cells[0].isdecimal() or int(cells[0]) < first_frame:
+            raise DataError(
+                f"{table}, row {row_number}: {cells[0]!r} is not the number of a frame, counted from {first_frame}."
+            )
+        second, remainder = divmod(int(cells[0]) - first_frame, fps)
+        if remainder:
             continue
         if len(cells) > len(header):
-            raise DataError(f"{table}, row {number}: {len(cells)} cells for {len(header)} columns. Download it again.")
+            raise DataError(
+                f"{table}, row {row_number}: {len(cells)} cells for {len(header)} columns. Download it again."
+            )
         row = dict(zip_longest(header, cells, fillvalue=""))
         for column in columns:
-            if row[column] not in words:
-                raise DataError(f"{table}, row {number}: the {column} {row[column]!r} is none of {', '.join(words)}.")
-            if found[column].setdefault(second, words.index(row[column])) != words.index(row[column]):
-                raise DataError(f"{table}, row {number}: frame {cells[0]} is listed twice, with another {column}.")
-    return found
+            if row[column] not in class_tokens:
+                raise DataError(
+                    f"{table}, row {row_number}: the {column} {row[column]!r} is none of {', '.join(class_tokens)}."
+                )
+            class_index = class_tokens.index(row[column])
+            if labels[column].setdefault(second, class_index) != class_index:
+                raise DataError(f"{table}, row {row_number}: frame {cells[0]} is listed twice, with another {column}.")
+    return labels
 
 
-def labelled(case: Case, labels: Labels) -> Case:
-    """Return a case with the labels of its seconds; one without a label stays unknown.
+def attach_labels(case: Case, labels: FrameLabels) -> Case:
+    """Return a case with a label for each second as its frame targets. Unlabelled seconds are NaN.
 
     Raises:
         DataError: there are no labels, or they go on after the video has ended.
     """
-    seconds = max((max(each) + 1 for each in labels.values() if each), default=0)
-    if not seconds or seconds > case.frames + SLACK_S:
+    seconds = max((max(by_time) + 1 for by_time in labels.values() if by_time), default=0)
+    if not seconds or seconds > case.frames + LABEL_TOLERANCE_S:
         raise DataError(f"the labels cover {seconds} s, but the video lasts {case.frames} s. Download both again.")
-    targets = {name: tuple(each.get(k, math.nan) for k in range(case.frames)) for name, each in labels.items()}
+    targets = {
+        name: tuple(by_time.get(second, math.nan) for second in range(case.frames)) for name, by_time in labels.items()
+    }
     return replace(case, frame_targets=targets)
 
 
 def index_operations(
-    root: Path, layout: str, names: set[str], make: Callable[[str], Case], outputs: tuple[OutputSpec, ...]
+    root: Path, layout: str, names: set[str], make_case: Callable[[str], Case], outputs: tuple[OutputSpec, ...]
 ) -> Index:
-    """Make a case of each name, and say which of them have gaps in their labels.
+    """Build the index from a case for each name, with a note on the videos that have gaps in their labels.
 
     Raises:
         DataError: none is usable.
     """
     listing = Listing(root, layout)
-    cases = open_cases(sorted(names, key=natural_key), make, listing)
-    gaps = [c.case_id for c in cases if any(sum(map(math.isnan, own)) > SLACK_S for own in c.frame_targets.values())]
+    cases = open_cases(sorted(names, key=natural_key), make_case, listing)
+    gaps = []
+    for case in cases:
+        unlabelled_seconds = [sum(map(math.isnan, targets)) for targets in case.frame_targets.values()]
+        if any(count > LABEL_TOLERANCE_S for count in unlabelled_seconds):
+            gaps.append(case.case_id)
     note = f"seconds without a label are neither learnt nor scored, in {counted(len(gaps), 'video')}: {few(gaps)}"
     if gaps:
         listing.inform(note)
@@ -168,10 +186,10 @@ def index_operations(
 
 
 def open_video(paths: Mapping[str, Path], name: str, config: PartsConfig) -> Case:
-    """Return one of these videos, read `by_second`, in its part. DataError: it is missing or damaged."""
+    """Return a video as a case at one frame a second, with its split. DataError: it is missing or damaged."""
     if name not in paths:
         raise DataError("it has labels, but is not in the folder videos")
-    return replace(by_second(paths[name]), split=config.part_of(name))
+    return replace(subsample_to_one_fps(paths[name]), split=config.get_split(name))
 
 
 def unlabelled(root: Path | None, config: PartsConfig) -> Index:
@@ -181,5 +199,5 @@ def unlabelled(root: Path | None, config: PartsConfig) -> Index:
         paths = {root.stem: root}
     else:
         root = require_folder(root, layout)
-        paths = videos_in(root / "videos") or videos_in(root)
+        paths = find_videos(root / "videos") or find_videos(root)
     return index_operations(root, layout, set(paths), lambda name: open_video(paths, name, config), ())

@@ -11,20 +11,22 @@ from medvid_core.data.readers.formats import format_spec
 from medvid_standard.datasets import Listing, list_files
 
 
-def videos_in(folder: Path) -> dict[str, Path]:
-    """Return the video files of a folder by their names without ending; none if it does not exist."""
+def find_videos(folder: Path) -> dict[str, Path]:
+    """Return the video files of a folder by their names without suffix; empty if the folder does not exist."""
     return {path.stem: path for path in list_files(folder, format_spec("video").suffixes)} if folder.is_dir() else {}
 
 
-def open_cases(names: Sequence[str], make: Callable[[str], Case], listing: Listing) -> list[Case]:
+def open_cases(names: Sequence[str], make_case: Callable[[str], Case], listing: Listing) -> list[Case]:
     """Make a case of each name, several at a time. Those that cannot be read are skipped."""
     cases = []
     pool = ThreadPoolExecutor()
     try:
         with Progress(enabled=os.environ.get("RANK", "0") == "0") as progress:
-            for name, opened in progress.track([(name, pool.submit(make, name)) for name in names], "opening videos"):
+            for name, future in progress.track(
+                [(name, pool.submit(make_case, name)) for name in names], "opening videos"
+            ):
                 with listing.skipping(name):
-                    cases.append(opened.result())
+                    cases.append(future.result())
     finally:
         pool.shutdown(cancel_futures=True)
     return cases

@@ -1,4 +1,4 @@
-"""The original headers of a cine. They identify the patient: nothing of them may reach a message or a file name."""
+"""The original DICOM headers of a cine. They identify the patient, and must never reach a message or a file name."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -8,28 +8,28 @@ from pydicom.dataset import Dataset
 
 from medvid.measuring import gate
 from medvid.measuring.vocabulary import term
-from medvid_clinic.collect.kinds import kind_of
+from medvid_clinic.collect.kinds import classify_dicom
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_standard.formats import dicom, modality, mode, numbers, series, stage_of, view_of
 from medvid_standard.formats.dicom_frames import Frame
 from medvid_standard.formats.dicom_header import study
 
-REQUIRED = (
+REQUIRED_ELEMENTS = (
     *("PatientName", "PatientID", "PatientBirthDate", "PatientSex", "StudyInstanceUID", "StudyDate", "StudyTime"),
     *("StudyID", "AccessionNumber", "ReferringPhysicianName"),
 )
-"""Elements of patient and study that every object has, if need be empty."""
-OPTIONAL = (
+"""Patient and study elements that every result object has, even if they are empty."""
+OPTIONAL_ELEMENTS = (
     *("IssuerOfPatientID", "IssuerOfPatientIDQualifiersSequence", "IssuerOfAccessionNumberSequence"),
     *("StudyDescription", "PatientAge", "PatientSize", "PatientWeight", "SpecificCharacterSet"),
 )
-"""Those that are copied if the cine has them."""
+"""Elements that are copied only if the cine has them."""
 
 _UIDS = ("SOPClassUID", "SOPInstanceUID", "SeriesInstanceUID", "StudyInstanceUID")
-_READ = (
-    *REQUIRED,
-    *OPTIONAL,
+_ELEMENTS_TO_READ = (
+    *REQUIRED_ELEMENTS,
+    *OPTIONAL_ELEMENTS,
     *_UIDS,
     *("Modality", "Rows", "Columns", "NumberOfFrames", "PixelAspectRatio", "Laterality"),
     *("LossyImageCompression", "LossyImageCompressionRatio", "LossyImageCompressionMethod"),
@@ -40,25 +40,31 @@ _READ = (
 
 @dataclass(frozen=True, repr=False)
 class Cine:
-    """A video with the headers of its files, and for each of its frames the header of its file and what that says."""
+    """A video with its DICOM headers.
+
+    Attributes:
+        case: the video.
+        files: the header of each of its files.
+        frames: for each frame, the header of its file, and its position and timing.
+    """
 
     case: Case
     files: Sequence[Dataset]
     frames: Sequence[tuple[Dataset, Frame]] = ()
 
-    def parts(self) -> list[tuple[Dataset, list[int] | None]]:
-        """Return each file with the numbers of the frames that the video takes from it, from 1; None for all."""
-        taken: dict[int, list[int]] = {id(file): [] for file in self.files}
+    def list_source_frames(self) -> list[tuple[Dataset, list[int] | None]]:
+        """Return each file's header with the 1-based numbers of the frames that the video uses; None means all."""
+        numbers_by_file: dict[int, list[int]] = {id(file): [] for file in self.files}
         for file, frame in self.frames:
-            taken[id(file)].append(frame.stored + 1)
+            numbers_by_file[id(file)].append(frame.stored + 1)
         return [
-            (file, own if 0 < len(own) < int(file.get("NumberOfFrames") or 1) else None)
-            for file, own in zip(self.files, taken.values(), strict=True)
+            (file, frame_numbers if 0 < len(frame_numbers) < int(file.get("NumberOfFrames") or 1) else None)
+            for file, frame_numbers in zip(self.files, numbers_by_file.values(), strict=True)
         ]
 
     @property
     def header(self) -> Dataset:
-        """That of the first file."""
+        """The header of the first file."""
         return self.files[0]
 
     @property
@@ -72,10 +78,10 @@ class Cine:
         return bool(self.header.get("Modality") == "US")
 
     @property
-    def oddity(self) -> str:
+    def non_sector_content(self) -> str:
         """What an ultrasound file shows instead of a moving sector, such as M-mode; else empty."""
-        kind, words = kind_of(self.header, self.case.frames)
-        return words if kind in ("spectral", "m-mode", "3d", "still") else ""
+        kind, description = classify_dicom(self.header, self.case.frames)
+        return description if kind in ("spectral", "m-mode", "3d", "still") else ""
 
     @property
     def unexpected_mode(self) -> str:
@@ -84,30 +90,31 @@ class Cine:
 
     @property
     def stage(self) -> str:
-        """The stage of a stress protocol in words; empty at rest."""
-        _, rest = stage_of(self.header)
+        """A description of the stage of a stress protocol; empty at rest."""
+        _, is_rest = stage_of(self.header)
         coded = [
             code.get("CodeMeaning") or code.get("CodeValue") for code in self.header.get("StageCodeSequence") or ()
         ]
-        parts = ("stress stage", self.header.get("StageNumber"), self.header.get("StageName"), *coded)
-        return "" if rest else " ".join(str(part) for part in parts if part)
+        texts = ("stress stage", self.header.get("StageNumber"), self.header.get("StageName"), *coded)
+        return "" if is_rest else " ".join(str(text) for text in texts if text)
 
     @property
     def view(self) -> str:
         """The vocabulary's name for the view that the data set states, or else the header; empty if unknown."""
-        found = gate.view_of(self.declared)
-        return found if term(found, "view") else ""
+        view = gate.view_of(self.case_from_header)
+        return view if term(view, "view") else ""
 
     @property
-    def declared(self) -> Case:
+    def case_from_header(self) -> Case:
         """The case with the modality, and the mode or view, of the header; not every data set reads them."""
         return replace(self.case, modality=modality(self.header), shows=mode(self.header) or view_of(self.header))
 
     @property
-    def pixel(self) -> tuple[float, float]:
+    def pixel_size(self) -> tuple[float, float]:
         """Height and width of a pixel: in mm if the case has a spacing, else in proportion."""
         ratio = numbers(self.header.get("PixelAspectRatio"))
-        return self.case.spacing or (ratio[0] / ratio[1] if len(ratio) == 2 and min(ratio) > 0 else 1.0, 1.0)
+        aspect = ratio[0] / ratio[1] if len(ratio) == 2 and min(ratio) > 0 else 1.0
+        return self.case.spacing or (aspect, 1.0)
 
 
 def is_dicom(video: Case) -> bool:
@@ -121,11 +128,12 @@ def read_cine(video: Case) -> Cine:
     Raises:
         DataError: a file cannot be read, or lacks a UID by which results refer to it.
     """
-    source, files = video.streams["video"], {}
+    source = video.streams["video"]
+    files = {}
     for path in dict.fromkeys(source.paths):
-        with dicom.elements(path, _READ) as header:
+        with dicom.elements(path, _ELEMENTS_TO_READ) as header:
             list(header.iterall())  # parsed here, where pydicom's errors and warnings cannot quote a name
-            _mend(header)
+            _repair_header(header)
         if missing := [keyword for keyword in _UIDS if not header.get(keyword)]:
             raise DataError(
                 f"The video {video.case_id} has no {missing[0]}, so no result can refer to it. Predict on the "
@@ -135,8 +143,8 @@ def read_cine(video: Case) -> Cine:
     return Cine(video, list(files.values()), [(files[frame.path], frame) for frame in series.frames_of(source)])
 
 
-def _mend(header: Dataset) -> None:
-    """Respell dates and times of the years before DICOM 3, and text in UTF-8 that is not declared as such."""
+def _repair_header(header: Dataset) -> None:
+    """Repair dates and times in the format that preceded DICOM 3, and UTF-8 text that is not declared as such."""
     for keyword, separator in (("PatientBirthDate", "."), ("StudyDate", "."), ("StudyTime", ":")):
         if header.get(keyword):
             header[keyword].value = str(header[keyword].value).replace(separator, "")

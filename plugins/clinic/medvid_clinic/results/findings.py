@@ -1,4 +1,7 @@
-"""What a report says about a case. It identifies nobody, and waits in the case's folder for the rest of the study."""
+"""The findings of one case for the structured report.
+
+They identify nobody, and are stored in the case's folder until all cases of the study have been predicted.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -24,18 +27,18 @@ from medvid_core.tasks import masks_of, task_of, without_masks
 
 @dataclass
 class Findings:
-    """Plain data about one video, or about the pooled videos of a study.
+    """The findings for one video, or for the pooled videos of a study. The field names are stored in JSON.
 
     Attributes:
         cines: the pseudonyms of the videos.
-        used: which of them count for the answer, as indices.
-        answers: output → its numbers or probabilities [K]; None for one that is withheld.
+        used: the indices of the videos that contributed to the prediction.
+        answers: output → its predicted values or probabilities [K]; None for one that is withheld.
         decided: output → the index of its class, or 0 or 1 for each label.
-        values: what was measured of the left heart, as the tables have it; empty if there is no ejection fraction.
-        discs: the left ventricle's [2,DISCS+1] at end diastole and end systole, in mm; empty if it has no volume.
+        values: the measurements of the left heart, as in the tables; empty if there is no ejection fraction.
+        discs: the left ventricle's discs [2,DISCS+1] at end diastole and end systole, in mm; empty without a volume.
         unmeasured: why a left ventricle was not measured.
-        comments: all else, in words.
-        cautions: why every answer may be wrong.
+        comments: all other findings, as text.
+        cautions: warnings that apply to every prediction.
     """
 
     cines: list[str]
@@ -50,52 +53,59 @@ class Findings:
 
     @staticmethod
     def from_dict(stored: Mapping[str, Any]) -> Findings:
-        """Read them back from their file."""
+        """Rebuild the findings from their stored JSON."""
         return replace(Findings(**stored), values=[Value(**value) for value in stored["values"]])
 
 
-def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -> Findings:
-    """Return what a prediction says; ``names`` are the pseudonyms of the case's cines."""
+def extract_findings(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -> Findings:
+    """Extract the findings from a prediction; ``names`` are the pseudonyms of the case's cines."""
     prediction = predicted.prediction
-    found = Findings(names, _used(predicted, cines), cautions=list(prediction.cautions), comments=list_notes(predicted))
+    findings = Findings(
+        names, _list_used_cines(predicted, cines), cautions=list(prediction.cautions), comments=list_notes(predicted)
+    )
     for output in without_masks(predicted.outputs):
         assert predicted.scored is not None
-        task, values = task_of(output), predicted.scored.predicted[output.name]
+        task = task_of(output)
+        values = predicted.scored.predicted[output.name]
         if task.belongs_to != "clip" or not (task.numeric or task.exclusive or task.several):
-            found.comments += task.words(output, predicted.scored) or [f"{output.name}: not part of this report."]
+            findings.comments += task.words(output, predicted.scored) or [f"{output.name}: not part of this report."]
         elif not np.isfinite(values).any():
-            found.comments.append(f"{output.name}: the model gave no answer.")
+            findings.comments.append(f"{output.name}: the model gave no answer.")
         else:
-            found.answers[output.name] = [float(value) if np.isfinite(value) else None for value in values]
+            findings.answers[output.name] = [float(value) if np.isfinite(value) else None for value in values]
             if not task.numeric:
-                made = [each for each in prediction.decisions if each.output == output.name]
-                found.decided[output.name] = _decided(output, predicted.scored.get_weighted(output.name), made)
-                found.comments += [f"{output.name}, {each}." for each in made]
+                decisions = [decision for decision in prediction.decisions if decision.output == output.name]
+                findings.decided[output.name] = _decide_classes(
+                    output, predicted.scored.get_weighted(output.name), decisions
+                )
+                findings.comments += [f"{output.name}, {decision}." for decision in decisions]
     if masks := masks_of(predicted.outputs):
         classes = foreground(masks.classes)
-        pixels = np.array([Image.fromarray(read_mask(path)).histogram() for path in predicted.masks])
-        shown = np.count_nonzero(pixels, 0)
-        found.comments += [f"{name}: in {shown[n]} of {len(predicted.masks)} frames." for n, name in classes.items()]
-        _add_ventricle(found, predicted, cines[0].declared)
-    return found
+        histograms = np.array([Image.fromarray(read_mask(path)).histogram() for path in predicted.masks])
+        frame_counts = np.count_nonzero(histograms, 0)
+        findings.comments += [
+            f"{name}: in {frame_counts[n]} of {len(predicted.masks)} frames." for n, name in classes.items()
+        ]
+        _add_ventricle_measurements(findings, predicted, cines[0].case_from_header)
+    return findings
 
 
-def _add_ventricle(found: Findings, predicted: Predicted, declared: Case) -> None:
-    """Take over what was measured of the left ventricle, if the cine's header allows standard codes for it."""
+def _add_ventricle_measurements(findings: Findings, predicted: Predicted, header_case: Case) -> None:
+    """Add the measurements of the left ventricle, if the cine's header allows standard codes for them."""
     prediction = predicted.prediction
-    # The masks of an annotation are not measured yet, and the header may name another view.
-    if prediction.pixels is None or gate.view_of(declared) != gate.view_of(predicted.case):
-        blank = Prediction(
-            case=declared, outputs=predicted.outputs, quality=prediction.quality, agreement=prediction.agreement
+    # Measure again if the masks are annotations, which have no measurements yet, or if the header has another view.
+    if prediction.pixels is None or gate.view_of(header_case) != gate.view_of(predicted.case):
+        unmeasured = Prediction(
+            case=header_case, outputs=predicted.outputs, quality=prediction.quality, agreement=prediction.agreement
         ).add_remarks(prediction.remarks)
-        prediction = blank.add_measurements(lambda frame: read_mask(predicted.masks[frame]))
+        prediction = unmeasured.add_measurements(lambda frame: read_mask(predicted.masks[frame]))
     ef = next((value for value in prediction.values if value.name == "ejection_fraction"), None)
     if ef is None:
         return
-    found.unmeasured = str(gate.code_obstacle(declared) or ef.withheld)
-    if not found.unmeasured:
-        found.values = [value for value in prediction.values if value.title]
-        found.discs = list_discs(prediction)
+    findings.unmeasured = str(gate.code_obstacle(header_case) or ef.withheld)
+    if not findings.unmeasured:
+        findings.values = [value for value in prediction.values if value.title]
+        findings.discs = list_discs(prediction)
 
 
 def list_notes(predicted: Predicted) -> list[str]:
@@ -105,32 +115,37 @@ def list_notes(predicted: Predicted) -> list[str]:
     return [*estimate, *predicted.prediction.notes]
 
 
-def _decided(output: OutputSpec, values: Floats, made: Sequence[Decision]) -> list[int]:
+def _decide_classes(output: OutputSpec, values: Floats, decisions: Sequence[Decision]) -> list[int]:
     """Return the index of the class or grade, or 0 or 1 for each label; a label's first threshold decides.
 
     Thresholds of several classes, each against all others, may choose none or many: the most probable one stays.
     """
     task = task_of(output)
-    labels, usual = task.labels(output), np.atleast_1d(task.decide(values)).tolist()
-    positive = {each.label: each.positive for each in reversed(made)}
+    labels = task.labels(output)
+    default_decision = np.atleast_1d(task.decide(values)).tolist()
+    positive = {decision.label: decision.positive for decision in reversed(decisions)}
     if not positive:
-        return [int(each) for each in usual]
+        return [int(value) for value in default_decision]
     if task.several:
-        return [int(positive.get(label, own)) for label, own in zip(labels, usual, strict=True)]
-    if labels != output.classes:  # of lying above each grade
-        above = [n for n, label in enumerate(labels, 1) if positive.get(label, n <= usual[0])]
+        return [int(positive.get(label, default)) for label, default in zip(labels, default_decision, strict=True)]
+    if labels != output.classes:  # an ordinal output: each label means "above this grade"
+        above = [n for n, label in enumerate(labels, 1) if positive.get(label, n <= default_decision[0])]
         return [max(above, default=0)]
     if len(labels) == 2:
         chosen = [n for n, label in enumerate(labels) if positive.get(label, not positive.get(labels[1 - n]))]
         if len(chosen) == 1:
             return chosen
-    return [int(usual[0])]
+    return [int(default_decision[0])]
 
 
-def _used(predicted: Predicted, cines: Sequence[Cine]) -> list[int]:
+def _list_used_cines(predicted: Predicted, cines: Sequence[Cine]) -> list[int]:
     """Return the indices of the cines that could be prepared and read."""
     if not predicted.scored or not predicted.scored.clips:
         return list(range(len(cines)))
-    answers = next(iter(predicted.scored.weights.values()))
-    read = {clip.case_id for clip, own in zip(predicted.case.clips, answers, strict=True) if not np.isnan(own).all()}
-    return [number for number, cine in enumerate(cines) if not read or cine.case.case_id in read]
+    clip_outputs = next(iter(predicted.scored.weights.values()))
+    readable_ids = {
+        clip.case_id
+        for clip, clip_output in zip(predicted.case.clips, clip_outputs, strict=True)
+        if not np.isnan(clip_output).all()
+    }
+    return [index for index, cine in enumerate(cines) if not readable_ids or cine.case.case_id in readable_ids]

@@ -1,4 +1,4 @@
-"""What all result objects share: patient and study of the cine, their maker, references, codes, and saving."""
+"""Building blocks of all DICOM result objects: patient and study elements, references, codes, and saving."""
 
 import copy
 import datetime
@@ -17,23 +17,23 @@ from pydicom.valuerep import CUSTOMIZABLE_CHARSET_VR, TEXT_VR_DELIMS
 
 from medvid.measuring.vocabulary import Term
 from medvid.system.hashes import hash_of
-from medvid_clinic.results.cines import OPTIONAL, REQUIRED, Cine
+from medvid_clinic.results.cines import OPTIONAL_ELEMENTS, REQUIRED_ELEMENTS, Cine
 from medvid_core import __version__
 from medvid_core.io.files import atomic_write
 
-SCHEME = "99MEDVID"
+PRIVATE_SCHEME = "99MEDVID"
 """The private coding scheme of names that have no standard code."""
 
 _SERIES = {"segmentation": ("SEG", 901), "report": ("SR", 902), "overlay": ("OT", 903)}
 
 
 @dataclass(frozen=True)
-class Maker:
-    """The model, as results name it.
+class ModelIdentity:
+    """The identity of the model, as it is recorded in DICOM results.
 
     Attributes:
         name: ``distribution/name``.
-        version: of the distribution, and the start of the hashes of the weights and any calibration.
+        version: the distribution's version, and the first digits of the hashes of the weights and any calibration.
         digest: hash of the model and all settings.
     """
 
@@ -41,74 +41,76 @@ class Maker:
     version: str
     digest: str
 
-    def uid(self, *of: Any) -> str:
+    def uid(self, *values: Any) -> str:
         """Return a UID that depends only on model, settings and these plain values."""
-        return uid.generate_uid(entropy_srcs=[hash_of([self.digest, *of])])
+        return uid.generate_uid(entropy_srcs=[hash_of([self.digest, *values])])
 
 
-def item(**elements: Any) -> Dataset:
-    """Return a data set of elements given by keyword; a code stands for a sequence of that code."""
-    made = Dataset()
+def make_item(**elements: Any) -> Dataset:
+    """Return a pydicom Dataset with these elements. A `Code` value becomes a sequence that holds that code."""
+    dataset = Dataset()
     for keyword, value in elements.items():
-        setattr(made, keyword, [CodedConcept.from_code(value)] if isinstance(value, Code) else value)
-    return made
+        setattr(dataset, keyword, [CodedConcept.from_code(value)] if isinstance(value, Code) else value)
+    return dataset
 
 
-def label(text: str) -> str:
+def to_long_string(text: str) -> str:
     """Return a text as a Long String: one line of at most 64 bytes, without backslashes."""
     return " ".join(text.replace("\\", "/").split()).encode()[:64].decode(errors="ignore")
 
 
-def code_of(name: str, known: Term | None = None) -> Code:
+def make_code(name: str, known_term: Term | None = None) -> Code:
     """Return the SNOMED CT code of a term; without one, a private code that means just the name."""
-    if known and known.code:
-        return Code(known.code, "SCT", known.meaning)
-    return Code(hash_of(name)[:16], SCHEME, label(name))
+    if known_term and known_term.code:
+        return Code(known_term.code, "SCT", known_term.meaning)
+    return Code(hash_of(name)[:16], PRIVATE_SCHEME, to_long_string(name))
 
 
-def begin(kind: str, sop_class: str, source: Dataset, maker: Maker) -> Dataset:
-    """Return a new ``segmentation``, ``report`` or ``overlay`` without content, in its own series of a cine's study."""
-    modality, number = _SERIES[kind]
+def create_result_object(kind: str, sop_class: str, source: Dataset, model: ModelIdentity) -> Dataset:
+    """Return an empty ``segmentation``, ``report`` or ``overlay``, in a new series of the source's study."""
+    modality, series_number = _SERIES[kind]
     now = datetime.datetime.now()
-    made = item(
-        **dict.fromkeys(REQUIRED, ""),
+    dataset = make_item(
+        **dict.fromkeys(REQUIRED_ELEMENTS, ""),
         SOPClassUID=sop_class,
         SOPInstanceUID=uid.generate_uid(None),
         SeriesInstanceUID=uid.generate_uid(None),
-        SeriesNumber=number,
+        SeriesNumber=series_number,
         SeriesDescription=f"AI {kind}, not for diagnosis",
         Modality=modality,
         InstanceNumber=1,
         ContentDate=f"{now:%Y%m%d}",
         ContentTime=f"{now:%H%M%S}",
         Manufacturer="medvid",
-        ManufacturerModelName=maker.name,
-        DeviceSerialNumber=maker.version,
+        ManufacturerModelName=model.name,
+        DeviceSerialNumber=model.version,
         SoftwareVersions=__version__,
     )
-    for keyword in (*REQUIRED, *OPTIONAL):
+    for keyword in (*REQUIRED_ELEMENTS, *OPTIONAL_ELEMENTS):
         if source.get(keyword):
-            made.add(copy.deepcopy(source[keyword]))
-    made.file_meta = FileMetaDataset()
-    made.file_meta.TransferSyntaxUID = uid.ExplicitVRLittleEndian
-    return made
+            dataset.add(copy.deepcopy(source[keyword]))
+    dataset.file_meta = FileMetaDataset()
+    dataset.file_meta.TransferSyntaxUID = uid.ExplicitVRLittleEndian
+    return dataset
 
 
-def reference(file: Dataset, **more: Any) -> Dataset:
+def make_reference(file: Dataset, **elements: Any) -> Dataset:
     """Return an item that refers to a file."""
-    return item(ReferencedSOPClassUID=file.SOPClassUID, ReferencedSOPInstanceUID=file.SOPInstanceUID, **more)
+    return make_item(ReferencedSOPClassUID=file.SOPClassUID, ReferencedSOPInstanceUID=file.SOPInstanceUID, **elements)
 
 
-def source_image(file: Dataset, **more: Any) -> Dataset:
+def make_source_reference(file: Dataset, **elements: Any) -> Dataset:
     """Return an item that refers to a file as the source of a derived image."""
-    return reference(file, PurposeOfReferenceCodeSequence=codes.DCM.SourceImageForImageProcessingOperation, **more)
+    return make_reference(
+        file, PurposeOfReferenceCodeSequence=codes.DCM.SourceImageForImageProcessingOperation, **elements
+    )
 
 
-def derived(cine: Cine, size: tuple[int, int], frames: int, bits: int) -> Dataset:
+def make_derived_image_elements(cine: Cine, size: tuple[int, int], frames: int, bits: int) -> Dataset:
     """Return the elements of any image derived from a cine; ``size`` is its rows and columns."""
-    files = [reference(file) for file in cine.files]
-    series = item(SeriesInstanceUID=cine.header.SeriesInstanceUID, ReferencedInstanceSequence=files)
-    return item(
+    files = [make_reference(file) for file in cine.files]
+    series = make_item(SeriesInstanceUID=cine.header.SeriesInstanceUID, ReferencedInstanceSequence=files)
+    return make_item(
         Rows=size[0],
         Columns=size[1],
         NumberOfFrames=frames,
@@ -121,26 +123,32 @@ def derived(cine: Cine, size: tuple[int, int], frames: int, bits: int) -> Datase
     )
 
 
-def save(made: Dataset, path: Path) -> None:
-    """Write an object completely or not at all.
+def save_dicom(dataset: Dataset, path: Path) -> None:
+    """Write a DICOM object atomically.
 
     It keeps the cine's character set, since some archives match names by their bytes; if that set cannot hold all
     texts, it is written in UTF-8.
     """
-    texts = [each for each in made.iterall() if each.VR in CUSTOMIZABLE_CHARSET_VR and not str(each.value).isascii()]
-    if not all(_holds(made.get("SpecificCharacterSet"), str(each.value)) for each in texts):
-        made.SpecificCharacterSet = "ISO_IR 192"
-    if any(each.VR == "SH" and each.value == SCHEME for each in made.iterall()):
-        scheme = item(CodingSchemeDesignator=SCHEME, CodingSchemeName="Names from the model's training data")
-        made.CodingSchemeIdentificationSequence = [scheme]
+    texts = [
+        element
+        for element in dataset.iterall()
+        if element.VR in CUSTOMIZABLE_CHARSET_VR and not str(element.value).isascii()
+    ]
+    if not all(_can_encode(dataset.get("SpecificCharacterSet"), str(element.value)) for element in texts):
+        dataset.SpecificCharacterSet = "ISO_IR 192"
+    if any(element.VR == "SH" and element.value == PRIVATE_SCHEME for element in dataset.iterall()):
+        scheme = make_item(
+            CodingSchemeDesignator=PRIVATE_SCHEME, CodingSchemeName="Names from the model's training data"
+        )
+        dataset.CodingSchemeIdentificationSequence = [scheme]
     path.parent.mkdir(parents=True, exist_ok=True)
     content = io.BytesIO()  # pydicom would turn an error of the disk into one without a code
-    made.save_as(content, enforce_file_format=True)
+    dataset.save_as(content, enforce_file_format=True)
     with atomic_write(path, private=True) as temporary:
         temporary.write_bytes(content.getbuffer())
 
 
-def _holds(character_set: Any, text: str) -> bool:
+def _can_encode(character_set: Any, text: str) -> bool:
     """Whether a character set can encode a text that is not ASCII."""
     encodings = convert_encodings(character_set)
     if encodings[0] == convert_encodings(None)[0] and any("\x80" <= letter <= "\xff" for letter in text):

@@ -1,4 +1,4 @@
-"""The cine with the prediction drawn in: a multi-frame true colour secondary capture (PS3.3 A.8.5) of JPEG frames."""
+"""The cine with the prediction overlaid: a multi-frame true colour secondary capture (PS3.3 A.8.5) of JPEG frames."""
 
 import io
 from collections.abc import Iterator
@@ -18,91 +18,117 @@ from medvid.prediction.writing import read_mask
 from medvid.reports.render.captions import captions_for, marked, stacked, tracks
 from medvid.reports.render.draw import fitted_size, font
 from medvid_clinic.results.cines import Cine, is_dicom
-from medvid_clinic.results.objects import Maker, begin, derived, item, source_image
+from medvid_clinic.results.objects import (
+    ModelIdentity,
+    create_result_object,
+    make_derived_image_elements,
+    make_item,
+    make_source_reference,
+)
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.tasks import masks_of, task_of, without_masks
 
-_SHORTEST, _MARGIN, _LINE, _TEXT = 256, 6, 18, 12  # pixels
-_QUALITY = 95
+# Sizes in pixels.
+_MIN_SIDE = 256
+_MARGIN = 6
+_LINE_HEIGHT = 18
+_FONT_SIZE = 12
+
+_JPEG_QUALITY = 95
 
 
-def overlay(cine: Cine, shown: Case, predicted: Predicted, maker: Maker) -> Dataset:
-    """Return the overlay of a cine; ``shown`` is the cine as the model saw it, which may be a prepared video.
+def build_overlay(cine: Cine, video: Case, predicted: Predicted, model: ModelIdentity) -> Dataset:
+    """Return the overlay of a cine. ``video`` is the model's input, which may be a preprocessed version of the cine.
 
     Raises:
         DataError: a frame cannot be read.
     """
     frames = []
-    for picture in _pictures(cine, shown, predicted):
+    for image in _render_frames(cine, video, predicted):
         encoded = io.BytesIO()
-        picture.save(encoded, "JPEG", quality=_QUALITY, subsampling="4:2:2")
+        image.save(encoded, "JPEG", quality=_JPEG_QUALITY, subsampling="4:2:2")
         frames.append(encoded.getvalue())
-    made = begin("overlay", uid.MultiFrameTrueColorSecondaryCaptureImageStorage, cine.header, maker)
-    made.update(derived(cine, (picture.height, picture.width), len(frames), 8))
-    made.update(_timing(shown))
-    made.ImageType, made.ConversionType = ["DERIVED", "SECONDARY"], "WSD"
-    made.SourceImageSequence = [
-        source_image(file, **({"ReferencedFrameNumber": taken} if taken else {})) for file, taken in cine.parts()
+    dataset = create_result_object("overlay", uid.MultiFrameTrueColorSecondaryCaptureImageStorage, cine.header, model)
+    dataset.update(make_derived_image_elements(cine, (image.height, image.width), len(frames), 8))
+    dataset.update(_make_timing_elements(video))
+    dataset.ImageType = ["DERIVED", "SECONDARY"]
+    dataset.ConversionType = "WSD"
+    dataset.SourceImageSequence = [
+        make_source_reference(file, ReferencedFrameNumber=frame_numbers)
+        if frame_numbers
+        else make_source_reference(file)
+        for file, frame_numbers in cine.list_source_frames()
     ]
-    made.Laterality = cine.header.get("Laterality", "")
-    made.BurnedInAnnotation = "YES"  # a source that says NO may still show a name
-    made.SamplesPerPixel, made.PhotometricInterpretation, made.PlanarConfiguration = 3, "YBR_FULL_422", 0
-    made.LossyImageCompression, made.LossyImageCompressionMethod = "01", "ISO_10918_1"
-    made.add_new("PixelData", "OB", encapsulate(frames))
-    made.file_meta.TransferSyntaxUID = uid.JPEGBaseline8Bit
-    return made
+    dataset.Laterality = cine.header.get("Laterality", "")
+    dataset.BurnedInAnnotation = "YES"  # a source that declares NO may still show a name
+    dataset.SamplesPerPixel = 3
+    dataset.PhotometricInterpretation = "YBR_FULL_422"
+    dataset.PlanarConfiguration = 0
+    dataset.LossyImageCompression = "01"
+    dataset.LossyImageCompressionMethod = "ISO_10918_1"
+    dataset.add_new("PixelData", "OB", encapsulate(frames))
+    dataset.file_meta.TransferSyntaxUID = uid.JPEGBaseline8Bit
+    return dataset
 
 
-def _timing(video: Case) -> Dataset:
+def _make_timing_elements(video: Case) -> Dataset:
     """Return the frame times in ms; if they are unknown, frames are only numbered."""
     if video.frames == 1:
         return Dataset()
     if video.fps is None:
         pages = list(range(1, video.frames + 1))
-        return item(FrameIncrementPointer=Tag("PageNumberVector"), PageNumberVector=pages)
-    rate = item(RecommendedDisplayFrameRate=max(1, round(video.fps)))
+        return make_item(FrameIncrementPointer=Tag("PageNumberVector"), PageNumberVector=pages)
+    timing = make_item(RecommendedDisplayFrameRate=max(1, round(video.fps)))
     if video.times_s:
-        rate.FrameIncrementPointer = Tag("FrameTimeVector")
-        rate.FrameTimeVector = [f"{1000 * step:.6g}" for step in (0, *np.diff(video.times_s))]
+        timing.FrameIncrementPointer = Tag("FrameTimeVector")
+        timing.FrameTimeVector = [f"{1000 * step:.6g}" for step in (0, *np.diff(video.times_s))]
     else:
-        rate.FrameIncrementPointer, rate.FrameTime = Tag("FrameTime"), f"{1000 / video.fps:.6g}"
-    return rate
+        timing.FrameIncrementPointer = Tag("FrameTime")
+        timing.FrameTime = f"{1000 / video.fps:.6g}"
+    return timing
 
 
-def _pictures(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Image.Image]:
-    """Yield each frame below its captions. Oblong pixels are made square, so that no viewer has to."""
-    scored, masks, others = predicted.scored, masks_of(predicted.outputs), without_masks(predicted.outputs)
-    pixel = cine.pixel if is_dicom(video) else (1, video.shown_aspect)
-    size = fitted_size(*image_size(video.streams["video"]), _SHORTEST)
-    square = round(size[0] * pixel[0] / min(pixel)), round(size[1] * pixel[1] / min(pixel))
-    words = [
+def _render_frames(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Image.Image]:
+    """Yield each frame below its captions and legend, resampled to square pixels so that no viewer has to do so."""
+    scored = predicted.scored
+    masks = masks_of(predicted.outputs)
+    other_outputs = without_masks(predicted.outputs)
+    pixel_size = cine.pixel_size if is_dicom(video) else (1, video.shown_aspect)
+    size = fitted_size(*image_size(video.streams["video"]), _MIN_SIDE)
+    display_size = round(size[0] * pixel_size[0] / min(pixel_size)), round(size[1] * pixel_size[1] / min(pixel_size))
+    caption_lines = [
         "AI overlay, not for diagnosis",
         *predicted.prediction.cautions,
-        *filter(None, (cine.stage, cine.oddity)),  # the machine's own captions are blacked out
-        *(["From several cines together:"] if len(predicted.case.clips) > 1 else []),
+        *filter(None, (cine.stage, cine.non_sector_content)),  # the machine's own captions are blacked out
     ]
+    if len(predicted.case.clips) > 1:
+        caption_lines.append("From several cines together:")
     if scored:
-        words += [line for output in others for line in task_of(output).words(output, scored)]
-        words += map(str, predicted.prediction.decisions)
-    captions = captions_for(words, tracks(scored, others) if scored else [], square)
-    legend = _legend(masks.classes if masks else (), captions.width)
-    for number, image in enumerate(iterate_shown(video, range(video.frames))):
-        picture = resize_image(np.asarray(marked(image, number, scored, others, size)) if scored else image, square)
+        caption_lines += [line for output in other_outputs for line in task_of(output).words(output, scored)]
+        caption_lines += map(str, predicted.prediction.decisions)
+    captions = captions_for(caption_lines, tracks(scored, other_outputs) if scored else [], display_size)
+    legend = _render_legend(masks.classes if masks else (), captions.width)
+    for frame_index, image in enumerate(iterate_shown(video, range(video.frames))):
+        rendered = resize_image(
+            np.asarray(marked(image, frame_index, scored, other_outputs, size)) if scored else image, display_size
+        )
         if masks:
-            picture = with_prediction(picture, read_mask(predicted.masks[number]), len(masks.classes))
-        yield stacked(stacked(captions.at(number), legend), Image.fromarray(picture))
+            rendered = with_prediction(rendered, read_mask(predicted.masks[frame_index]), len(masks.classes))
+        yield stacked(stacked(captions.at(frame_index), legend), Image.fromarray(rendered))
 
 
-def _legend(classes: tuple[str, ...], width: int) -> Image.Image:
+def _render_legend(classes: tuple[str, ...], width: int) -> Image.Image:
     """Return the names of the mask classes in their colours."""
-    sheet = Image.new("RGB", (width, _LINE * len(classes)))
-    left, bottom = width, 0
-    for number, name in foreground(classes).items():
-        length = round(font(_TEXT).getlength(f"■ {name}")) + 2 * _MARGIN
+    legend = Image.new("RGB", (width, _LINE_HEIGHT * len(classes)))
+    left = width  # the first entry starts a new line
+    bottom = 0
+    for class_index, name in foreground(classes).items():
+        length = round(font(_FONT_SIZE).getlength(f"■ {name}")) + 2 * _MARGIN
         if left + length > width:
-            left, bottom = _MARGIN, bottom + _LINE
-        colour = tuple(palette(len(classes))[number].tolist())
-        ImageDraw.Draw(sheet).text((left, bottom - _LINE), f"■ {name}", colour, font(_TEXT))
+            left = _MARGIN
+            bottom += _LINE_HEIGHT
+        colour = tuple(palette(len(classes))[class_index].tolist())
+        ImageDraw.Draw(legend).text((left, bottom - _LINE_HEIGHT), f"■ {name}", colour, font(_FONT_SIZE))
         left += length
-    return sheet.crop((0, 0, width, bottom))
+    return legend.crop((0, 0, width, bottom))

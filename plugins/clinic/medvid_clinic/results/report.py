@@ -1,6 +1,6 @@
-"""The findings of a study as one Enhanced SR after TID 1500 (PS3.16), with a measurement group (TID 1501) per answer.
+"""The findings of a study as an Enhanced SR (PS3.16, TID 1500), with a measurement group (TID 1501) per prediction.
 
-A standard code is used only if all that it states is known. Anything else gets a private code that means its name.
+A standard code is used only if everything that it implies is known. Anything else gets a private code for its name.
 
 Biplane values take each view's cine with the longest ventricle, both at rest or under the same stress. Predictions for
 single frames, and points, become a comment. A later report names the earlier one as its predecessor.
@@ -26,24 +26,24 @@ from medvid.measuring.ventricle import DISCS
 from medvid.measuring.vocabulary import folded, term
 from medvid.prediction.agreement import Agreement, find_biases, warn_of_measurements
 from medvid.prediction.gate import Withheld
-from medvid_clinic.measurements import EDV, EF, ESV, METHODS, Quantity, quantity_named
+from medvid_clinic.measurements import EDV, EF, ESV, METHOD_CODES, Quantity, find_quantity
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.findings import Findings
-from medvid_clinic.results.objects import Maker, begin, code_of, item, reference
+from medvid_clinic.results.objects import ModelIdentity, create_result_object, make_code, make_item, make_reference
 from medvid_core import Value
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import ends, task_of
 
-Entry = tuple[Findings, Sequence[Cine]]
-"""The findings of a case, and the cines that count for them."""
+CaseFindings = tuple[Findings, Sequence[Cine]]
+"""The findings of a case, and the cines that contributed to them."""
 
 _UNKNOWN_UNIT = Code("[arb'U]", "UCUM", "arbitrary unit")
 _NO_UNIT = Code("1", "UCUM", "no units")
 
 
 @dataclass
-class _Group:
-    """A measurement group in the making."""
+class _MeasurementGroup:
+    """The contents of a measurement group, collected before it is converted to SR content items."""
 
     title: str
     cines: Sequence[Cine]
@@ -58,66 +58,82 @@ class _Group:
         self.numbers.append(sr.Measurement(name, rounded, unit, method=method, algorithm_id=self.algorithm))
 
     def add_coded(self, quantity: Quantity, value: float, method: str = "") -> None:
-        how = _scheme("DCM")[METHODS[method]] if method else None
-        self.add(_scheme("LN")[quantity.codes[method]], value, Code(quantity.unit, "UCUM", quantity.unit), how)
+        method_code = _load_coding_scheme("DCM")[METHOD_CODES[method]] if method else None
+        self.add(
+            _load_coding_scheme("LN")[quantity.codes[method]],
+            value,
+            Code(quantity.unit, "UCUM", quantity.unit),
+            method_code,
+        )
         self.sites.add(quantity.site)
 
 
 @functools.cache
-def _scheme(name: str) -> dict[str, Code]:
+def _load_coding_scheme(name: str) -> dict[str, Code]:
     """Return the codes that DICOM lists for a coding scheme, by value."""
-    listed: Any = CONCEPTS[name].values()
-    return {value: Code(value, name, meaning) for each in listed for value, (meaning, _) in each.items()}
+    concepts: Any = CONCEPTS[name].values()
+    return {value: Code(value, name, meaning) for concept in concepts for value, (meaning, _) in concept.items()}
 
 
-def report(entries: Sequence[Entry], outputs: Sequence[OutputSpec], maker: Maker, agreement: Agreement) -> Dataset:
+def build_report(
+    entries: Sequence[CaseFindings], outputs: Sequence[OutputSpec], model: ModelIdentity, agreement: Agreement
+) -> Dataset:
     """Return the report of a study, under the patient id that most of its cines have; ``agreement`` is the model's."""
-    algorithm = sr.AlgorithmIdentification(maker.name, maker.version)
-    groups = [_of_case(entry, outputs, algorithm) for entry in entries]
-    groups += [_of_discs(views, algorithm, agreement) for views in _planes(entries)]
+    algorithm = sr.AlgorithmIdentification(model.name, model.version)
+    groups = [_build_prediction_group(entry, outputs, algorithm) for entry in entries]
+    groups += [_build_volume_group(views, algorithm, agreement) for views in _iterate_view_sets(entries)]
     cines = [cine for _, used in entries for cine in used]
-    device = sr.DeviceObserverIdentifyingAttributes(maker.uid("device"), name=maker.name)
-    of_heart = any(group.sites for group in groups) or any(cine.is_ultrasound and cine.view for cine in cines)
+    device = sr.DeviceObserverIdentifyingAttributes(model.uid("device"), name=model.name)
+    is_echocardiography = any(group.sites for group in groups) or any(
+        cine.is_ultrasound and cine.view for cine in cines
+    )
     (content,) = sr.MeasurementReport(
         sr.ObservationContext(observer_device_context=sr.ObserverContext(codes.DCM.Device, device)),
-        procedure_reported=codes.SCT.Echocardiography if of_heart else codes.SCT.ImagingProcedure,
-        imaging_measurements=[_content(group, number, maker) for number, group in enumerate(groups, 1)],
+        procedure_reported=codes.SCT.Echocardiography if is_echocardiography else codes.SCT.ImagingProcedure,
+        imaging_measurements=[_build_group_content(group, number, model) for number, group in enumerate(groups, 1)],
     )
     ids = Counter(str(cine.header.get("PatientID")) for cine in cines)
-    usual = max(cines, key=lambda cine: ids[str(cine.header.get("PatientID"))])
-    made = begin("report", uid.EnhancedSRStorage, usual.header, maker)
-    made.update(content)
-    made.CompletionFlag, made.VerificationFlag, made.PreliminaryFlag = "COMPLETE", "UNVERIFIED", "PRELIMINARY"
-    made.ReferencedPerformedProcedureStepSequence, made.PerformedProcedureCodeSequence = [], []
+    patient_source = max(cines, key=lambda cine: ids[str(cine.header.get("PatientID"))])
+    dataset = create_result_object("report", uid.EnhancedSRStorage, patient_source.header, model)
+    dataset.update(content)
+    dataset.CompletionFlag = "COMPLETE"
+    dataset.VerificationFlag = "UNVERIFIED"
+    dataset.PreliminaryFlag = "PRELIMINARY"
+    dataset.ReferencedPerformedProcedureStepSequence = []
+    dataset.PerformedProcedureCodeSequence = []
     files = [file for cine in cines for file in cine.files]
-    made.CurrentRequestedProcedureEvidenceSequence, _ = collect_evidence(files, content, made.StudyInstanceUID)
-    return made
+    dataset.CurrentRequestedProcedureEvidenceSequence, _ = collect_evidence(files, content, dataset.StudyInstanceUID)
+    return dataset
 
 
-def supersede(made: Dataset, earlier: Dataset) -> None:
+def supersede(dataset: Dataset, earlier: Dataset) -> None:
     """Mark a report as the next version of an earlier one."""
-    series = item(SeriesInstanceUID=earlier.SeriesInstanceUID, ReferencedSOPSequence=[reference(earlier)])
-    made.PredecessorDocumentsSequence = [
-        item(StudyInstanceUID=made.StudyInstanceUID, ReferencedSeriesSequence=[series])
+    series = make_item(SeriesInstanceUID=earlier.SeriesInstanceUID, ReferencedSOPSequence=[make_reference(earlier)])
+    dataset.PredecessorDocumentsSequence = [
+        make_item(StudyInstanceUID=dataset.StudyInstanceUID, ReferencedSeriesSequence=[series])
     ]
-    made.InstanceNumber = earlier.InstanceNumber + 1
+    dataset.InstanceNumber = earlier.InstanceNumber + 1
 
 
-def _content(group: _Group, number: int, maker: Maker) -> sr.MeasurementsAndQualitativeEvaluations:
-    """Return a group as the template has it. The title names views and stage for viewers that show only text."""
-    stage, views = group.cines[0].stage, "+".join(sorted({cine.view.upper() for cine in group.cines} - {""}))
-    oddities = sorted({cine.oddity for cine in group.cines})
-    title = ", ".join(filter(None, (f"{number}: {group.title}", views, stage, *oddities)))
-    parts = [part for cine in group.cines for part in cine.parts()]
-    sources = [f"{file.SOPInstanceUID}{taken or ''}" for file, taken in parts]
+def _build_group_content(
+    group: _MeasurementGroup, number: int, model: ModelIdentity
+) -> sr.MeasurementsAndQualitativeEvaluations:
+    """Convert a group to TID 1501. The title includes views and stress stage, for viewers that show only text."""
+    stage = group.cines[0].stage
+    views = "+".join(sorted({cine.view.upper() for cine in group.cines} - {""}))
+    non_sector_contents = sorted({cine.non_sector_content for cine in group.cines})
+    title = ", ".join(filter(None, (f"{number}: {group.title}", views, stage, *non_sector_contents)))
+    source_frames = [source for cine in group.cines for source in cine.list_source_frames()]
+    sources = [f"{file.SOPInstanceUID}{frame_numbers or ''}" for file, frame_numbers in source_frames]
     content = sr.MeasurementsAndQualitativeEvaluations(
-        sr.TrackingIdentifier(maker.uid(group.title, sources), title),
+        sr.TrackingIdentifier(model.uid(group.title, sources), title),
         time_point_context=sr.TimePointContext(stage) if stage else None,
-        finding_sites=[sr.FindingSite(code_of(site, term(site))) for site in sorted(group.sites)],
+        finding_sites=[sr.FindingSite(make_code(site, term(site))) for site in sorted(group.sites)],
         measurements=group.numbers,
         qualitative_evaluations=group.classes,
         source_images=[
-            sr.SourceImageForMeasurementGroup(file.SOPClassUID, file.SOPInstanceUID, taken) for file, taken in parts
+            sr.SourceImageForMeasurementGroup(file.SOPClassUID, file.SOPInstanceUID, frame_numbers)
+            for file, frame_numbers in source_frames
         ],
     )
     for comment in group.comments:
@@ -125,98 +141,109 @@ def _content(group: _Group, number: int, maker: Maker) -> sr.MeasurementsAndQual
     return content
 
 
-def _of_case(entry: Entry, outputs: Sequence[OutputSpec], algorithm: sr.AlgorithmIdentification) -> _Group:
-    """Return what the model itself answered."""
-    found, cines = entry
+def _build_prediction_group(
+    entry: CaseFindings, outputs: Sequence[OutputSpec], algorithm: sr.AlgorithmIdentification
+) -> _MeasurementGroup:
+    """Return the group with the model's direct predictions for a case, as opposed to measurements of its masks."""
+    findings, cines = entry
     title = f"Prediction from {len(cines)} cines" if len(cines) > 1 else "Prediction"
-    group = _Group(title, cines, algorithm, [*found.cautions, *found.comments])
-    if found.unmeasured:
-        group.comments.append(f"Left ventricle not measured: {found.unmeasured}.")
+    group = _MeasurementGroup(title, cines, algorithm, [*findings.cautions, *findings.comments])
+    if findings.unmeasured:
+        group.comments.append(f"Left ventricle not measured: {findings.unmeasured}.")
     for output in outputs:
-        if output.name in found.decided:
-            _add_classes(group, output, found)
-        elif output.name in found.answers:
-            for number, value in enumerate(found.answers[output.name]):
-                if value is None:  # a caution gives the reason
+        if output.name in findings.decided:
+            _add_classes(group, output, findings)
+        elif output.name in findings.answers:
+            for index, value in enumerate(findings.answers[output.name]):
+                if value is None:  # withheld; a warning gives the reason
                     continue
-                quantity = learnt_quantity(output, number)
-                is_scan = all(cine.is_ultrasound and not cine.oddity for cine in cines)
-                if quantity and is_scan and not gate.judged(quantity.name, value).reason:  # else the unit is in doubt
+                quantity = identify_quantity(output, index)
+                is_sector_scan = all(cine.is_ultrasound and not cine.non_sector_content for cine in cines)
+                # An implausible value suggests another unit, so it gets no standard code.
+                if quantity and is_sector_scan and not gate.judged(quantity.name, value).reason:
                     group.add_coded(quantity, value)
                 else:
-                    group.add(code_of(ends(output)[number]), value, _UNKNOWN_UNIT)
+                    group.add(make_code(ends(output)[index]), value, _UNKNOWN_UNIT)
     return group
 
 
-def learnt_quantity(output: OutputSpec, number: int) -> Quantity | None:
-    """Return what a learnt number is; None if that, or its unit, is in doubt.
+def identify_quantity(output: OutputSpec, index: int) -> Quantity | None:
+    """Return the quantity that a regression target represents; None if its meaning or unit is uncertain.
 
     A model does not record units, so the mean over its training cases must be typical in the quantity's unit.
     """
-    quantity = quantity_named(output.classes[number])
+    quantity = find_quantity(output.classes[index])
     if quantity is None or "" not in quantity.codes or not output.center:
         return None
-    return quantity if quantity.typical[0] <= output.center[number] <= quantity.typical[1] else None
+    return quantity if quantity.typical[0] <= output.center[index] <= quantity.typical[1] else None
 
 
-def _add_classes(group: _Group, output: OutputSpec, found: Findings) -> None:
+def _add_classes(group: _MeasurementGroup, output: OutputSpec, findings: Findings) -> None:
     """Add the chosen class or the presence of each label, and all probabilities."""
-    task, decided = task_of(output), found.decided[output.name]
-    probabilities = found.answers[output.name]
+    task, decided = task_of(output), findings.decided[output.name]
+    probabilities = findings.answers[output.name]
     if task.exclusive:
-        group.classes.append(sr.QualitativeEvaluation(_named(output.name), _named(output.classes[decided[0]])))
+        group.classes.append(
+            sr.QualitativeEvaluation(_get_class_code(output.name), _get_class_code(output.classes[decided[0]]))
+        )
     else:
         for name, present, probability in zip(output.classes, decided, probabilities, strict=True):
             if probability is not None:
                 value = codes.SCT.Present if present else codes.SCT.Absent
-                group.classes.append(sr.QualitativeEvaluation(_named(name), value))
+                group.classes.append(sr.QualitativeEvaluation(_get_class_code(name), value))
     for name, probability in zip(task.labels(output), probabilities, strict=True):
         if probability is not None:
-            group.add(code_of(f"Probability of {name} ({output.name})"), probability, _NO_UNIT)
+            group.add(make_code(f"Probability of {name} ({output.name})"), probability, _NO_UNIT)
 
 
-def _named(name: str) -> Code:
-    """Return the code of a class. An alias is too little for a diagnosis: ASD is also adult spinal deformity."""
-    known = term(name)
-    if known is None:
-        return code_of(name)
-    vague = known.kind == "structure" or known.name in ("subcostal", "suprasternal")  # their codes say "long axis"
-    certain = (known.meaning,) if vague else (known.meaning, known.name)
-    return code_of(name, known if folded(name) in map(folded, certain) else None)
+def _get_class_code(name: str) -> Code:
+    """Return the code of a class. An alias is not enough for a diagnosis: ASD also means adult spinal deformity."""
+    known_term = term(name)
+    if known_term is None:
+        return make_code(name)
+    # The codes of these two views imply "long axis", which their names do not.
+    is_name_ambiguous = known_term.kind == "structure" or known_term.name in ("subcostal", "suprasternal")
+    exact_names = (known_term.meaning,) if is_name_ambiguous else (known_term.meaning, known_term.name)
+    return make_code(name, known_term if folded(name) in map(folded, exact_names) else None)
 
 
-def _planes(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
+def _iterate_view_sets(entries: Sequence[CaseFindings]) -> Iterator[list[CaseFindings]]:
     """Yield each measured cine by itself, and for each stage the pair for biplane volumes.
 
     The values of one cine are those of the tables. Those of a pair are computed as for ``biplane.csv``.
     """
     yield from ([entry] for entry in entries if entry[0].values)
-    stages: dict[str, list[Entry]] = {}
-    for found, cines in entries:
-        if found.discs:
-            stages.setdefault(cines[0].stage, []).append((found, cines))
-    for own in stages.values():
-        if pair := pair_views([cines[0].view for _, cines in own], [found.discs[0][DISCS] for found, _ in own]):
-            yield [own[place] for place in reversed(pair)]
+    stages: dict[str, list[CaseFindings]] = {}
+    for findings, cines in entries:
+        if findings.discs:
+            stages.setdefault(cines[0].stage, []).append((findings, cines))
+    for stage_entries in stages.values():
+        views = [cines[0].view for _, cines in stage_entries]
+        ventricle_lengths = [findings.discs[0][DISCS] for findings, _ in stage_entries]
+        if pair := pair_views(views, ventricle_lengths):
+            yield [stage_entries[index] for index in reversed(pair)]
 
 
-def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification, agreement: Agreement) -> _Group:
+def _build_volume_group(
+    views: Sequence[CaseFindings], algorithm: sr.AlgorithmIdentification, agreement: Agreement
+) -> _MeasurementGroup:
     """Return ejection fraction and volumes from the masks of one view, or of two."""
     cines = [used[0] for _, used in views]
-    cautions = dict.fromkeys(caution for found, _ in views for caution in found.cautions)
-    group = _Group("Measured in masks", cines, algorithm, list(cautions))
+    cautions = dict.fromkeys(caution for findings, _ in views for caution in findings.cautions)
+    group = _MeasurementGroup("Measured in masks", cines, algorithm, list(cautions))
     if len(views) == 1:
         method = cines[0].view
         values = views[0][0].values
-        further = [value for value in values if value.name not in ("edv", "esv")]
-        group.comments += [f"{value.title}: {value.describe()}." for value in further]
+        other_values = [value for value in values if value.name not in ("edv", "esv")]
+        group.comments += [f"{value.title}: {value.describe()}." for value in other_values]
     else:
         method = "biplane"
-        measured = join_views(*(np.array(found.discs) for found, _ in views))
+        measured = join_views(*(np.array(findings.discs) for findings, _ in views))
         values = list(Withheld(find_biases(agreement, biplane=True)).erase_values(measured).values)
     group.comments += dict.fromkeys(text for value in values for text in (*value.caveats, value.caution) if text)
-    given = [f"{'biplane/' * (len(views) > 1)}{value.column}" for value in values if not value.withheld]
-    group.comments += warn_of_measurements(agreement, given)
+    prefix = "biplane/" if len(views) > 1 else ""
+    reported_columns = [f"{prefix}{value.column}" for value in values if not value.withheld]
+    group.comments += warn_of_measurements(agreement, reported_columns)
     ef, edv, esv = (_find_value(values, name) for name in ("ejection_fraction", "edv", "esv"))
     for quantity, value in ((EF, ef), (EDV, edv), (ESV, esv)):
         if not value.withheld:
@@ -225,8 +252,8 @@ def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification, agr
         group.comments.append(f"No {'ejection fraction or ' if ef.withheld else ''}volumes: {edv.withheld}.")
     elif esv.withheld:
         group.comments.append(f"No end-systolic volume: {esv.withheld}.")
-    for found, (cine,) in views:
-        largest, smallest = (frame + 1 for frame in _find_value(found.values, "ejection_fraction").frames)
+    for findings, (cine,) in views:
+        largest, smallest = (frame + 1 for frame in _find_value(findings.values, "ejection_fraction").frames)
         group.comments.append(f"{cine.view.upper()}: largest in frame {largest}, smallest in frame {smallest}.")
     return group
 

@@ -1,7 +1,7 @@
-"""Masks as a DICOM Segmentation (PS3.3 A.51) in which every frame names the frame that it was drawn on.
+"""Masks as a DICOM Segmentation (PS3.3 A.51) in which every frame references its source frame.
 
-highdicom describes the segments. It cannot lay out the frames: it wants a position in the patient for each, and the
-frames of a cine have none, or all the same.
+highdicom is used only to describe the segments. It cannot lay out the frames, because it requires a distinct position
+in the patient for each, and the frames of a cine have none, or all the same.
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,134 +22,172 @@ from medvid.measuring.vocabulary import term
 from medvid.prediction.colours import foreground, palette
 from medvid.prediction.writing import read_mask
 from medvid_clinic.results.cines import Cine
-from medvid_clinic.results.objects import Maker, begin, code_of, derived, item, label, source_image
+from medvid_clinic.results.objects import (
+    ModelIdentity,
+    create_result_object,
+    make_code,
+    make_derived_image_elements,
+    make_item,
+    make_source_reference,
+    to_long_string,
+)
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_standard.formats import in_one_plane
 
-_LABEL_MAP = "1.2.840.10008.5.1.4.1.1.66.7"
-_MOST_BITS = 8 * (2**32 - 2)
+_LABEL_MAP_SOP_CLASS = "1.2.840.10008.5.1.4.1.1.66.7"
+_MAX_PIXEL_DATA_BITS = 8 * (2**32 - 2)
 
 
-def segmentation(cine: Cine, masks: Sequence[Path], classes: Sequence[str], maker: Maker, label_map: bool) -> Dataset:
-    """Return the Segmentation of a cine. Empty frames are kept: they say that the model found nothing.
+def build_segmentation(
+    cine: Cine, masks: Sequence[Path], classes: Sequence[str], model: ModelIdentity, label_map: bool
+) -> Dataset:
+    """Return the Segmentation of a cine. Empty frames are kept, to record that the model found nothing there.
 
     Args:
-        cine: the source.
+        cine: the source cine.
         masks: a PNG file for each of its frames, of the same size.
-        classes: of the model's output.
-        maker: the model.
-        label_map: a frame of class numbers for each frame, RLE-compressed; else a frame of bits for each class.
+        classes: the class names of the model's mask output.
+        model: the identity of the model.
+        label_map: write one RLE-compressed frame of class indices per frame, instead of a binary frame per class.
 
     Raises:
         DataError: the bits exceed the 4 GB that DICOM allows.
     """
-    size, segments = (cine.header.Rows, cine.header.Columns), [0] if label_map else list(foreground(classes))
+    size = (cine.header.Rows, cine.header.Columns)
+    segments = [0] if label_map else list(foreground(classes))
     frames = [(segment, frame) for segment in segments for frame in range(len(masks))]
-    if not label_map and len(frames) * size[0] * size[1] > _MOST_BITS:
+    if not label_map and len(frames) * size[0] * size[1] > _MAX_PIXEL_DATA_BITS:
         raise DataError("Its masks exceed the 4 GB of a binary Segmentation. Use --format dicom-labelmap.")
-    made = begin("segmentation", _LABEL_MAP if label_map else uid.SegmentationStorage, cine.header, maker)
-    made.update(derived(cine, size, len(frames), 8 if label_map else 1))
-    made.ImageType = ["DERIVED", "PRIMARY"]
-    made.SamplesPerPixel, made.PhotometricInterpretation = 1, "MONOCHROME2"
-    made.SegmentationType, made.SegmentsOverlap = "LABELMAP" if label_map else "BINARY", "NO"
-    made.ContentLabel, made.ContentDescription, made.ContentCreatorName = "MEDVID", made.SeriesDescription, ""
-    made.SegmentSequence = _segments(classes, maker)[0 if label_map else 1 :]
-    made.PerFrameFunctionalGroupsSequence = [_frame(cine, *each) for each in frames]
-    for part in (_dimensions(label_map), _place(cine), _lossy(cine.header)):
-        made.update(part)
-    if "FrameOfReferenceUID" in made:
-        del made.PatientOrientation
+    dataset = create_result_object(
+        "segmentation", _LABEL_MAP_SOP_CLASS if label_map else uid.SegmentationStorage, cine.header, model
+    )
+    dataset.update(make_derived_image_elements(cine, size, len(frames), 8 if label_map else 1))
+    dataset.ImageType = ["DERIVED", "PRIMARY"]
+    dataset.SamplesPerPixel = 1
+    dataset.PhotometricInterpretation = "MONOCHROME2"
+    dataset.SegmentationType = "LABELMAP" if label_map else "BINARY"
+    dataset.SegmentsOverlap = "NO"
+    dataset.ContentLabel = "MEDVID"
+    dataset.ContentDescription = dataset.SeriesDescription
+    dataset.ContentCreatorName = ""
+    descriptions = _describe_segments(classes, model)
+    dataset.SegmentSequence = descriptions if label_map else descriptions[1:]  # binary masks have no background
+    dataset.PerFrameFunctionalGroupsSequence = [_make_frame_groups(cine, segment, frame) for segment, frame in frames]
+    for elements in (
+        _make_dimension_elements(label_map),
+        _make_position_elements(cine),
+        _make_compression_elements(cine.header),
+    ):
+        dataset.update(elements)
+    if "FrameOfReferenceUID" in dataset:
+        del dataset.PatientOrientation
     if label_map:
         # pydicom would prefer GDCM's encoder if it is installed, which aborts the process on some masks.
-        options = as_pixel_options(made, number_of_frames=1, encoding_plugin="pydicom")
+        options = as_pixel_options(dataset, number_of_frames=1, encoding_plugin="pydicom")
         pixels = encapsulate([RLELosslessEncoder.encode(read_mask(path), **options) for path in masks])
-        made.add_new("PixelPaddingValue", "US", 0)
-        made.file_meta.TransferSyntaxUID = uid.RLELossless
+        dataset.add_new("PixelPaddingValue", "US", 0)
+        dataset.file_meta.TransferSyntaxUID = uid.RLELossless
     else:
-        pixels = _packed(read_mask(masks[frame]) == segment for segment, frame in frames)
-    made.add_new("PixelData", "OB", pixels)
-    return made
+        pixels = _pack_bits(read_mask(masks[frame]) == segment for segment, frame in frames)
+    dataset.add_new("PixelData", "OB", pixels)
+    return dataset
 
 
-def _segments(classes: Sequence[str], maker: Maker) -> list[Dataset]:
+def _describe_segments(classes: Sequence[str], model: ModelIdentity) -> list[Dataset]:
     """Describe each mask value, the background first; colours are those of the overlay."""
-    algorithm = hd.AlgorithmIdentificationSequence(maker.name, codes.DCM.ArtificialIntelligence, maker.version)
-    nothing = codes.DCM.Background
-    found: list[Dataset] = [hd.seg.SegmentDescription(1, nothing.meaning, nothing, nothing, "AUTOMATIC", algorithm)]
-    found[0].SegmentNumber = 0  # highdicom takes no 0
+    algorithm = hd.AlgorithmIdentificationSequence(model.name, codes.DCM.ArtificialIntelligence, model.version)
+    background = codes.DCM.Background
+    segments: list[Dataset] = [
+        hd.seg.SegmentDescription(1, background.meaning, background, background, "AUTOMATIC", algorithm)
+    ]
+    segments[0].SegmentNumber = 0  # highdicom's constructor rejects 0
     for number, name in foreground(classes).items():
-        known = term(name, "structure")
-        category = codes.SCT.AnatomicalStructure if known else code_of("Class of a model")
+        structure = term(name, "structure")
+        category = codes.SCT.AnatomicalStructure if structure else make_code("Class of a model")
         colour = hd.color.CIELabColor.from_rgb(*palette(len(classes))[number].tolist())
-        found.append(
+        segments.append(
             hd.seg.SegmentDescription(
-                number, label(name), category, code_of(name, known), "AUTOMATIC", algorithm, display_color=colour
+                number,
+                to_long_string(name),
+                category,
+                make_code(name, structure),
+                "AUTOMATIC",
+                algorithm,
+                display_color=colour,
             )
         )
-    return found
+    return segments
 
 
-def _frame(cine: Cine, segment: int, frame: int) -> Dataset:
+def _make_frame_groups(cine: Cine, segment: int, frame: int) -> Dataset:
     """Return the functional groups of a frame, counted from 0; segment 0 stands for a label map."""
-    file, drawn_on = cine.frames[frame]
-    source = source_image(file, SpatialLocationsPreserved="YES")
+    file, source_frame = cine.frames[frame]
+    source = make_source_reference(file, SpatialLocationsPreserved="YES")
     if int(file.get("NumberOfFrames") or 1) > 1:
-        source.ReferencedFrameNumber = drawn_on.stored + 1
-    content = item(TemporalPositionIndex=frame + 1, DimensionIndexValues=frame + 1)
-    derivation = item(DerivationCodeSequence=codes.cid7203.SegmentationImageDerivation, SourceImageSequence=[source])
-    groups = item(FrameContentSequence=[content], DerivationImageSequence=[derivation])
+        source.ReferencedFrameNumber = source_frame.stored + 1
+    content = make_item(TemporalPositionIndex=frame + 1, DimensionIndexValues=frame + 1)
+    derivation = make_item(
+        DerivationCodeSequence=codes.cid7203.SegmentationImageDerivation, SourceImageSequence=[source]
+    )
+    groups = make_item(FrameContentSequence=[content], DerivationImageSequence=[derivation])
     if segment:
         content.DimensionIndexValues = [segment, frame + 1]
-        groups.SegmentIdentificationSequence = [item(ReferencedSegmentNumber=segment)]
+        groups.SegmentIdentificationSequence = [make_item(ReferencedSegmentNumber=segment)]
     return groups
 
 
-def _dimensions(label_map: bool) -> Dataset:
-    """Say that frames are ordered by segment and time, or by time alone."""
+def _make_dimension_elements(label_map: bool) -> Dataset:
+    """Return the elements that declare the order of frames: by segment and time, or by time alone."""
     axes = {} if label_map else {"ReferencedSegmentNumber": "SegmentIdentificationSequence"}
     axes["TemporalPositionIndex"] = "FrameContentSequence"
     shared = {"DimensionOrganizationUID": uid.generate_uid(None)}
-    indices = [item(**shared, DimensionIndexPointer=Tag(a), FunctionalGroupPointer=Tag(b)) for a, b in axes.items()]
-    return item(DimensionOrganizationSequence=[item(**shared)], DimensionIndexSequence=indices)
+    indices = [
+        make_item(**shared, DimensionIndexPointer=Tag(element), FunctionalGroupPointer=Tag(group))
+        for element, group in axes.items()
+    ]
+    return make_item(DimensionOrganizationSequence=[make_item(**shared)], DimensionIndexSequence=indices)
 
 
-def _place(cine: Cine) -> Dataset:
-    """Say where in the patient the frames lie if the source does, as a slice of cardiac MR does."""
+def _make_position_elements(cine: Cine) -> Dataset:
+    """Return the position of the frames in the patient, if the source has one, as a slice of cardiac MR does."""
     source, first = cine.frames[0]
-    known = source.get("FrameOfReferenceUID") and first.position and first.orientation and first.thickness
-    if not known or not first.spacing or not in_one_plane([frame for _, frame in cine.frames]):
-        return item(SharedFunctionalGroupsSequence=[Dataset()])
+    has_position = source.get("FrameOfReferenceUID") and first.position and first.orientation and first.thickness
+    if not has_position or not first.spacing or not in_one_plane([frame for _, frame in cine.frames]):
+        return make_item(SharedFunctionalGroupsSequence=[Dataset()])
 
-    def decimals(*values: float | None) -> list[str]:
+    def format_decimals(*values: float | None) -> list[str]:
         return [format_number_as_ds(value) for value in values if value is not None]
 
-    shared = item(
-        PixelMeasuresSequence=[item(PixelSpacing=decimals(*first.spacing), SliceThickness=decimals(first.thickness))],
-        PlanePositionSequence=[item(ImagePositionPatient=decimals(*first.position))],
-        PlaneOrientationSequence=[item(ImageOrientationPatient=decimals(*first.orientation))],
+    shared = make_item(
+        PixelMeasuresSequence=[
+            make_item(PixelSpacing=format_decimals(*first.spacing), SliceThickness=format_decimals(first.thickness))
+        ],
+        PlanePositionSequence=[make_item(ImagePositionPatient=format_decimals(*first.position))],
+        PlaneOrientationSequence=[make_item(ImageOrientationPatient=format_decimals(*first.orientation))],
     )
-    return item(
+    return make_item(
         SharedFunctionalGroupsSequence=[shared],
         FrameOfReferenceUID=source.FrameOfReferenceUID,
         PositionReferenceIndicator="",
     )
 
 
-def _lossy(source: Dataset) -> Dataset:
-    """Pass on what the source says about lossy compression."""
-    jpeg = source.file_meta.TransferSyntaxUID in (uid.JPEGBaseline8Bit, uid.JPEGExtended12Bit)
-    if source.get("LossyImageCompression") != "01" and not jpeg:
-        return item(LossyImageCompression="00")
+def _make_compression_elements(source: Dataset) -> Dataset:
+    """Return the elements that record whether the source was compressed lossily."""
+    is_jpeg = source.file_meta.TransferSyntaxUID in (uid.JPEGBaseline8Bit, uid.JPEGExtended12Bit)
+    if source.get("LossyImageCompression") != "01" and not is_jpeg:
+        return make_item(LossyImageCompression="00")
     details = ("LossyImageCompressionRatio", "LossyImageCompressionMethod")
-    return item(LossyImageCompression="01", **{key: source.get(key) for key in details if source.get(key)})
+    return make_item(LossyImageCompression="01", **{key: source.get(key) for key in details if source.get(key)})
 
 
-def _packed(frames: Iterable[Array]) -> bytes:
+def _pack_bits(frames: Iterable[Array]) -> bytes:
     """Pack frames of booleans one at a time; a frame may begin in the middle of a byte (PS3.5 8.1.1)."""
-    parts, left = [], np.zeros(0, bool)
+    chunks = []
+    leftover = np.zeros(0, bool)
     for frame in frames:
-        bits = np.append(left, frame)
-        full, left = np.split(bits, [len(bits) // 8 * 8])
-        parts.append(np.packbits(full, bitorder="little").tobytes())
-    return b"".join([*parts, np.packbits(left, bitorder="little").tobytes()])
+        bits = np.append(leftover, frame)
+        whole_bytes, leftover = np.split(bits, [len(bits) // 8 * 8])
+        chunks.append(np.packbits(whole_bytes, bitorder="little").tobytes())
+    return b"".join([*chunks, np.packbits(leftover, bitorder="little").tobytes()])

@@ -1,7 +1,7 @@
 """Write predictions for the PACS: ``_dicom/STUDY/`` holds the objects of each cine, and the report of the study.
 
-The objects of a cine are written before its case's folder is complete, and reports from what the complete folders
-hold. So a stopped command resumes, and the cines of a study may be predicted by different processes.
+A cine's objects are written before its case's folder is marked complete, and reports are built from the complete
+folders. An interrupted command can therefore resume, and different processes may predict the cines of one study.
 """
 
 from collections import Counter
@@ -18,12 +18,12 @@ from medvid.prediction.results import Predicted, Request
 from medvid.reports.studies import leading
 from medvid.system.folder import remove_torn
 from medvid.system.hashes import hash_of
-from medvid_clinic.results.cines import REQUIRED, Cine, is_dicom, read_cine
-from medvid_clinic.results.findings import Findings, findings_of, list_notes
-from medvid_clinic.results.objects import Maker, label, save
-from medvid_clinic.results.overlay import overlay
-from medvid_clinic.results.report import Entry, learnt_quantity, report, supersede
-from medvid_clinic.results.segmentation import segmentation
+from medvid_clinic.results.cines import REQUIRED_ELEMENTS, Cine, is_dicom, read_cine
+from medvid_clinic.results.findings import Findings, extract_findings, list_notes
+from medvid_clinic.results.objects import ModelIdentity, save_dicom, to_long_string
+from medvid_clinic.results.overlay import build_overlay
+from medvid_clinic.results.report import CaseFindings, build_report, identify_quantity, supersede
+from medvid_clinic.results.segmentation import build_segmentation
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.io.json import read_json, write_json
@@ -31,10 +31,12 @@ from medvid_core.io.tables import read_rows
 from medvid_core.tasks import masks_of, task_of
 from medvid_standard.formats import dicom, silent
 
-FOLDER, REPORT, FINDINGS = "_dicom", "report.dcm", "findings.json"
+FOLDER = "_dicom"
+REPORT = "report.dcm"
+FINDINGS = "findings.json"
 
 _EVIDENCE = "CurrentRequestedProcedureEvidenceSequence"
-_OF_REPORT = ("SOPClassUID", "SOPInstanceUID", "SeriesInstanceUID", "InstanceNumber", _EVIDENCE)
+_REPORT_ELEMENTS = ("SOPClassUID", "SOPInstanceUID", "SeriesInstanceUID", "InstanceNumber", _EVIDENCE)
 
 
 @dataclass
@@ -51,29 +53,31 @@ class DicomWriter:
     """A `medvid.prediction.results.Writer` of binary Segmentations, overlays and reports.
 
     Raises:
-        ConfigError: the model's masks are not those of the original frames. DataError: a video is not DICOM; an answer
-            or a report would mix patients, studies or stress stages; or earlier results in the folder do not fit.
+        ConfigError: the model's masks do not match the original frames.
+        DataError: a video is not DICOM; a prediction or a report would mix patients, studies or stress stages; or
+            earlier results in the folder are incompatible.
     """
 
     label_map = False
 
     def __init__(self, request: Request) -> None:
         _check_request(request)
-        self.request, model = request, request.model
+        self.request = request
+        model = request.model
         version = f"{model.version} {request.made['model']['weights'][:8]}"
         if model.calibration:
             version += f" calibration {request.made['model']['calibration'][:8]}"
         self.comments = [f"{note}." for note in request.notes]
-        self.maker = Maker(label(model.name), label(version), hash_of(request.made))
-        self.recorded = {self._key(video): case for case, _ in request.cases for video in case.videos}
+        self.model_identity = ModelIdentity(to_long_string(model.name), to_long_string(version), hash_of(request.made))
+        self.original_cases = {self._get_video_key(video): case for case, _ in request.cases for video in case.videos}
         self.studies: dict[str, _Study] = {}
-        self.left_out = Counter[str]()
+        self.skipped_modes = Counter[str]()
         with request.progress:
             for case, folder in request.progress.track(request.cases, "headers"):
-                self._add(case, folder)
+                self._add_case(case, folder)
         for name in self.studies:
             self._check_study(name)
-        for mode, count in self.left_out.items():
+        for mode, count in self.skipped_modes.items():
             request.progress.note(
                 f"no DICOM results for {counted(count, 'case')} of {mode}. If the model is made for that, "
                 f"write {mode!r} in the column view of a manifest"
@@ -81,72 +85,87 @@ class DicomWriter:
 
     def write(self, predicted: Predicted) -> None:
         """Write the Segmentation and the overlay of a case, and keep its findings for the report."""
-        shown = leading(predicted.case, predicted.scored) if predicted.scored else predicted.case
-        cines = _cines(self.recorded[self._key(shown)])
-        cine = next(cine for cine in cines if cine.case.case_id == shown.case_id)
+        lead_video = leading(predicted.case, predicted.scored) if predicted.scored else predicted.case
+        cines = _read_cines(self.original_cases[self._get_video_key(lead_video)])
+        cine = next(cine for cine in cines if cine.case.case_id == lead_video.case_id)
         if cine.unexpected_mode:
             return
-        found = findings_of(predicted, cines, [self._name(each) for each in cines])
-        found.comments += self.comments
-        made = {}
+        findings = extract_findings(predicted, cines, [self._make_cine_pseudonym(source) for source in cines])
+        findings.comments += self.comments
+        datasets = {}
         with silent():
             if masks := masks_of(predicted.outputs):
-                made["seg"] = segmentation(cine, predicted.masks, masks.classes, self.maker, self.label_map)
-                if remarks := [*predicted.prediction.cautions, *list_notes(predicted)]:
-                    made["seg"].ImageComments = " ".join(remarks)
+                datasets["seg"] = build_segmentation(
+                    cine, predicted.masks, masks.classes, self.model_identity, self.label_map
+                )
+                if comments := [*predicted.prediction.cautions, *list_notes(predicted)]:
+                    datasets["seg"].ImageComments = " ".join(comments)
             if predicted.video:
-                made["overlay"] = overlay(cine, shown, predicted, self.maker)
-            for kind, each in made.items():
-                save(each, self._folder(cine.study) / f"{self._name(cine)}-{kind}.dcm")
-        write_json(predicted.folder / FINDINGS, asdict(found))
+                datasets["overlay"] = build_overlay(cine, lead_video, predicted, self.model_identity)
+            for kind, dataset in datasets.items():
+                save_dicom(
+                    dataset, self._get_study_folder(cine.study) / f"{self._make_cine_pseudonym(cine)}-{kind}.dcm"
+                )
+        write_json(predicted.folder / FINDINGS, asdict(findings))
 
     def finish(self) -> None:
         """Write the report of each study that has none, or has gained cines."""
-        progress, unmeasured, reported = self.request.progress, Counter[str](), 0
+        progress = self.request.progress
+        unmeasured = Counter[str]()
+        reported = 0
         with progress:
             for name in progress.track(list(self.studies), "reports"):
-                if entries := self._entries(name):
-                    self._report(name, entries)
-                    unmeasured.update(found.unmeasured for found, _ in entries if found.unmeasured)
+                if entries := self._load_findings(name):
+                    self._write_report(name, entries)
+                    unmeasured.update(findings.unmeasured for findings, _ in entries if findings.unmeasured)
                     reported += 1
-        for why, count in unmeasured.items():
-            progress.note(f"left ventricle not measured in {counted(count, 'cine')}: {why}")
-        progress.say(f"dicom    {counted(reported, 'report')} in {self._folder('')}; the files there identify patients")
+        for reason, count in unmeasured.items():
+            progress.note(f"left ventricle not measured in {counted(count, 'cine')}: {reason}")
+        progress.say(
+            f"dicom    {counted(reported, 'report')} in {self._get_study_folder('')}; the files there identify patients"
+        )
 
-    def _key(self, video: Case) -> tuple[str, ...]:
-        """Return what leads from a predicted video back to its recording; loose files may share a name."""
+    def _get_video_key(self, video: Case) -> tuple[str, ...]:
+        """Return the key that maps a predicted video to its original case. Single files may share a case id."""
         return (video.case_id,) if self.request.prepared else (video.case_id, *video.streams["video"].paths)
 
-    def _folder(self, study: str) -> Path:
+    def _get_study_folder(self, study: str) -> Path:
         return self.request.out / FOLDER / study
 
-    def _name(self, cine: Cine) -> str:
+    def _make_cine_pseudonym(self, cine: Cine) -> str:
         """Return a pseudonym of a cine that changes with anything that changes its results."""
-        identity = [str(cine.header.get(keyword)) for keyword in (*REQUIRED, "SeriesInstanceUID", "SOPInstanceUID")]
+        identity = [
+            str(cine.header.get(keyword)) for keyword in (*REQUIRED_ELEMENTS, "SeriesInstanceUID", "SOPInstanceUID")
+        ]
         video = [video_fingerprint(cine.case), cine.view, cine.stage, cine.case.spacing, cine.case.fps]
-        return pseudonym("file", hash_of([self.maker.digest, identity, video]))
+        return pseudonym("file", hash_of([self.model_identity.digest, identity, video]))
 
-    def _add(self, case: Case, folder: Path) -> None:
-        """Check a case, and file it under its study."""
-        cines = _cines(case)
-        for what, found in (("studies", {c.study for c in cines}), ("stress stages", {c.stage for c in cines})):
-            if len(found) > 1:
+    def _add_case(self, case: Case, folder: Path) -> None:
+        """Check that a case can be reported, and add it to its study."""
+        cines = _read_cines(case)
+        studies = {cine.study for cine in cines}
+        stages = {cine.stage for cine in cines}
+        for noun, values in (("studies", studies), ("stress stages", stages)):
+            if len(values) > 1:
                 raise DataError(
-                    f"The answer for {case.case_id} would mix {len(found)} {what}, say the DICOM headers. Give each "
+                    f"The answer for {case.case_id} would mix {len(values)} {noun}, say the DICOM headers. Give each "
                     "its own study_id, or set study.pool=none."
                 )
         modes = [cine.unexpected_mode for cine in cines]
         if all(modes):
-            self.left_out[modes[0]] += 1
+            self.skipped_modes[modes[0]] += 1
             return
         if any(modes):
             raise DataError(
                 f"The answer for {case.case_id} would mix cines with {max(modes)}. Predict on a manifest from data "
                 "collect, or set study.pool=none."
             )
-        rows = read_rows(table) if (table := folder / "prediction.csv").is_file() else ()
-        is_answered = folder.exists() and not any(row.get("refused") for row in rows)
-        if is_answered and read_json(folder / FINDINGS).get("cines") != [self._name(cine) for cine in cines]:
+        table = folder / "prediction.csv"
+        rows = read_rows(table) if table.is_file() else ()
+        has_prediction = folder.exists() and not any(row.get("refused") for row in rows)
+        if has_prediction and read_json(folder / FINDINGS).get("cines") != [
+            self._make_cine_pseudonym(cine) for cine in cines
+        ]:
             raise DataError(
                 f"{folder} was predicted with another header, view, spacing or pseudonym key. Choose another --out."
             )
@@ -159,7 +178,7 @@ class DicomWriter:
             study.files.add(str(file.SOPInstanceUID))
 
     def _check_study(self, name: str) -> None:
-        """Refuse a report about several patients, or one that would replace what it does not contain."""
+        """Reject a study with several patients, or one whose report would replace a report on other cines."""
         study = self.studies[name]
         if len(study.ids) > 1:
             if len(study.persons) > 1 or not any(*study.persons):
@@ -170,69 +189,78 @@ class DicomWriter:
             self.request.progress.note(
                 f"study {name} has {len(study.ids)} patient ids; its report takes the most frequent one"
             )
-        if earlier := self._earlier(name):
+        if earlier := self._read_earlier_report(name):
             series = earlier[_EVIDENCE][0].ReferencedSeriesSequence
-            covered = {file.ReferencedSOPInstanceUID for each in series for file in each.ReferencedSOPSequence}
-            if earlier.SeriesInstanceUID != self.maker.uid("reports", name) or not covered <= study.files:
+            covered = {
+                file.ReferencedSOPInstanceUID for one_series in series for file in one_series.ReferencedSOPSequence
+            }
+            if earlier.SeriesInstanceUID != self.model_identity.uid("reports", name) or not covered <= study.files:
                 raise DataError(
-                    f"{self._folder(name) / REPORT} covers other cines of its study, or is by another model or with "
-                    "other settings. Predict on the whole study at once, or choose another --out."
+                    f"{self._get_study_folder(name) / REPORT} covers other cines of its study, or is by another "
+                    "model or with other settings. Predict on the whole study at once, or choose another --out."
                 )
 
-    def _earlier(self, study: str) -> Dataset | None:
-        path = self._folder(study) / REPORT
+    def _read_earlier_report(self, study: str) -> Dataset | None:
+        path = self._get_study_folder(study) / REPORT
         if not path.exists():
             return None
-        with dicom.elements(str(path), _OF_REPORT) as header:
+        with dicom.elements(str(path), _REPORT_ELEMENTS) as header:
             list(header.iterall())
             return header
 
-    def _entries(self, study: str) -> list[Entry]:
+    def _load_findings(self, study: str) -> list[CaseFindings]:
         """Return the findings of a study's complete cases; copies of a file count once."""
-        entries: dict[tuple[str, ...], Entry] = {}
+        entries: dict[tuple[str, ...], CaseFindings] = {}
         for case, folder in self.studies[study].cases:
-            if kept := read_json(folder / FINDINGS):
-                found = Findings.from_dict(kept)
-                cines = _cines(case)
-                entries[tuple(found.cines)] = found, [cines[number] for number in found.used]
+            if stored := read_json(folder / FINDINGS):
+                findings = Findings.from_dict(stored)
+                cines = _read_cines(case)
+                entries[tuple(findings.cines)] = findings, [cines[index] for index in findings.used]
         return list(entries.values())
 
-    def _report(self, study: str, entries: Sequence[Entry]) -> None:
-        instance, earlier = self.maker.uid([asdict(found) for found, _ in entries]), self._earlier(study)
+    def _write_report(self, study: str, entries: Sequence[CaseFindings]) -> None:
+        instance = self.model_identity.uid([asdict(findings) for findings, _ in entries])
+        earlier = self._read_earlier_report(study)
         if earlier and earlier.SOPInstanceUID == instance:
             return
         with silent():
-            made = report(entries, self.request.model.outputs, self.maker, self.request.model.agreement)
-            made.SOPInstanceUID, made.SeriesInstanceUID = instance, self.maker.uid("reports", study)
+            dataset = build_report(
+                entries, self.request.model.outputs, self.model_identity, self.request.model.agreement
+            )
+            dataset.SOPInstanceUID = instance
+            dataset.SeriesInstanceUID = self.model_identity.uid("reports", study)
             if earlier:
-                supersede(made, earlier)
-            save(made, self._folder(study) / REPORT)
-        remove_torn(self._folder(study))
+                supersede(dataset, earlier)
+            save_dicom(dataset, self._get_study_folder(study) / REPORT)
+        remove_torn(self._get_study_folder(study))
 
 
 class LabelMapWriter(DicomWriter):
-    """The same with label maps."""
+    """A `DicomWriter` that stores masks as label maps."""
 
     label_map = True
 
 
-def _cines(case: Case) -> list[Cine]:
+def _read_cines(case: Case) -> list[Cine]:
     return [read_cine(video) for video in case.videos]
 
 
 def _check_request(request: Request) -> None:
-    """Refuse what DICOM results cannot refer to, and say which numbers get no standard code."""
+    """Reject inputs that DICOM results cannot refer to, and report which targets get no standard code."""
     outputs = request.model.outputs
     if request.prepared and masks_of(outputs):
         raise ConfigError(
             f"{request.model.name} predicts masks of prepared videos, which do not fit the frames of the DICOM files. "
             "Leave --format out."
         )
-    if others := [video.case_id for case, _ in request.cases for video in case.videos if not is_dicom(video)]:
+    if non_dicom_ids := [video.case_id for case, _ in request.cases for video in case.videos if not is_dicom(video)]:
         raise DataError(
-            f"DICOM results take patient and study from their source, and these videos are not DICOM: {few(others)}. "
-            "Predict on the original DICOM files, or leave --format out."
+            f"DICOM results take patient and study from their source, and these videos are not DICOM: "
+            f"{few(non_dicom_ids)}. Predict on the original DICOM files, or leave --format out."
         )
     numeric = [output for output in outputs if task_of(output).numeric and task_of(output).belongs_to == "clip"]
-    if plain := [name for each in numeric for n, name in enumerate(each.classes) if not learnt_quantity(each, n)]:
-        request.progress.note(f"reported without a standard code, as meaning or unit is unknown: {few(plain)}")
+    uncoded = [
+        name for output in numeric for index, name in enumerate(output.classes) if not identify_quantity(output, index)
+    ]
+    if uncoded:
+        request.progress.note(f"reported without a standard code, as meaning or unit is unknown: {few(uncoded)}")
