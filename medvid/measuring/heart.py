@@ -127,7 +127,7 @@ def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Mea
         values += [Value("beats", len(beats)), Value("ejection_fraction_spread", round(float(np.ptp(fractions)), 1))]
         values += [Value("ejection_fraction_sd", deviation, "%")]
     strain = round(float(np.mean([beat.strain for beat in beats])), 1)
-    values += [_measure_heart_rate(beats, measured.beat), replace(_STRAIN, value=strain)]
+    values += [_measure_rate(beats, measured.beat), replace(_STRAIN, value=strain)]
     values += _measure_atrium(masks, measured)
     volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
     return Measurements(values, beats, [f"{SUMMARY} {ef.describe()}{volumes}.", *caveats])
@@ -168,7 +168,7 @@ def _list_beats(masks: PredictedMasks, cavity: int, measured: gate.VentricleMeas
     return beats
 
 
-def _measure_heart_rate(beats: Sequence[Heartbeat], detection: Beat) -> Value:
+def _measure_rate(beats: Sequence[Heartbeat], detection: Beat) -> Value:
     """Return the heart rate, from the intervals between consecutive beats that span no excluded or hidden beat."""
     if len(beats) < 2:
         return replace(_HEART_RATE, title="", withheld="it needs two beats")
