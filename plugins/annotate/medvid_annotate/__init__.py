@@ -1,11 +1,18 @@
-"""From a few drawn frames to masks for whole videos.
+"""Semi-automatic video annotation: propagates a few manually annotated frames to masks for whole videos with SAM 2.
 
-``project`` is what the command and the page use. ``drawings`` describes what a person drew, ``sources`` reads it from
-the user's files, and ``store`` keeps drawings and masks in the output folder. ``layers`` holds each class of a frame
-whole, and ``masks`` derives the frame's picture from the person's layers and the model's. ``plan`` decides what is
-followed from where, ``tracking`` does it with SAM 2, ``propagation`` takes a video through both, ``refining`` applies
-clicks to a model's mask, ``fusion`` joins both directions, and ``review`` ranks the doubtful frames. ``proposals`` gets
-masks from a trained model, ``proposing`` gives them to a video, and ``classes`` changes the classes.
+A *drawing* is the manual annotation of one frame: outlines, boxes or clicks. A frame that has one is a *keyframe*.
+The modules are:
+
+- ``project``: the entry point for the command and the page.
+- ``drawings``: manual annotations. ``sources`` reads them from the user's files.
+- ``store``: the files of drawings and masks in the output folder.
+- ``layers``: overlapping class masks of a frame. ``masks`` merges manual and predicted layers into a label map.
+- ``plan``: which objects are tracked from which keyframes. ``tracking`` does that with SAM 2.
+- ``propagation``: plans and tracks one video. ``fusion`` blends the forward and the backward pass.
+- ``refining``: corrects a predicted mask with clicks.
+- ``review``: ranks frames by uncertainty, for manual review.
+- ``proposals`` and ``proposing``: masks that a trained model proposes.
+- ``classes``: adds, renames and deletes classes.
 """
 
 import medvid_core  # noqa: F401  (it sets the environment that PyTorch reads)

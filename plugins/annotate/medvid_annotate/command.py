@@ -14,30 +14,30 @@ from medvid_annotate.page import server
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``annotate``."""
-    what = "videos with their annotation files, a data set with sparse masks, or an earlier output of annotate"
-    parser.add_argument("folder", metavar="FOLDER", type=Path, help=what)
-    how = "how to read FOLDER, if it needs settings: dataset=NAME, dataset.KEY=VALUE"
-    parser.add_argument("settings", metavar="key=value", nargs="*", help=how)
+    folder_help = "videos with their annotation files, a data set with sparse masks, or an earlier output of annotate"
+    parser.add_argument("folder", metavar="FOLDER", type=Path, help=folder_help)
+    settings_help = "how to read FOLDER, if it needs settings: dataset=NAME, dataset.KEY=VALUE"
+    parser.add_argument("settings", metavar="key=value", nargs="*", help=settings_help)
     parser.add_argument("--out", metavar="DIR", type=Path, help="the data set to write (default: FOLDER-annotated)")
     parser.add_argument("--prompts", metavar="FILE", type=Path, help="points, boxes and masks (JSON), as for predict")
-    proposes = "a run, a model file or a cross-validation: it proposes masks for videos without drawings"
-    parser.add_argument("--model", metavar="RUN", type=Path, help=proposes)
-    only = "the videos for --model and --page, such as those that a report suggests (default: all)"
-    parser.add_argument("--only", metavar="CASE_ID", nargs="+", default=(), help=only)
+    model_help = "a run, a model file or a cross-validation: it proposes masks for videos without drawings"
+    parser.add_argument("--model", metavar="RUN", type=Path, help=model_help)
+    only_help = "the videos for --model and --page, such as those that a report suggests (default: all)"
+    parser.add_argument("--only", metavar="CASE_ID", nargs="+", default=(), help=only_help)
     parser.add_argument("--format", metavar="NAME", default="", help="also write this format, such as cvat")
-    weights = "the weights of SAM 2.1 (default: sam2.1-hiera-tiny; see: medvid-run plugins weights)"
-    parser.add_argument("--weights", metavar="NAME|FILE", default="", help=weights)
-    size = "side in pixels at which SAM 2 sees the frames (default: 512; 1024 is finer, and several times slower)"
-    parser.add_argument("--image-size", metavar="N", type=int, default=0, help=size)
+    weights_help = "the weights of SAM 2.1 (default: sam2.1-hiera-tiny; see: medvid-run plugins weights)"
+    parser.add_argument("--weights", metavar="NAME|FILE", default="", help=weights_help)
+    size_help = "side in pixels at which SAM 2 sees the frames (default: 512; 1024 is finer, and several times slower)"
+    parser.add_argument("--image-size", metavar="N", type=int, default=0, help=size_help)
     parser.add_argument("--yes", action="store_true", help="accept the terms of NAME and download it without asking")
     server.add_arguments(parser)
     add_options(parser, "device")
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``annotate``."""
+    """Run the command ``annotate``."""
     from medvid_annotate.project import Project
-    from medvid_annotate.spreading import propose_all, spread_all
+    from medvid_annotate.spreading import propagate_all, propose_all
 
     listener = server.open_port(arguments)
     project = Project(
@@ -53,6 +53,6 @@ def run(arguments: argparse.Namespace) -> None:
     if arguments.model:
         propose_all(project, arguments.model)
     if listener:
-        server.show(project, listener)
+        server.serve_page(project, listener)
     else:
-        spread_all(project, arguments.format)
+        propagate_all(project, arguments.format)

@@ -1,4 +1,8 @@
-"""What a person drew on one frame. Coordinates are (x, y) in pixels, with 0 at the centre of the first pixel."""
+"""Manual annotations of one frame: outlines, boxes and clicks.
+
+Coordinates are (x, y) in pixels, with 0 at the centre of the first pixel. In a drawing, a class is *absent* if the
+annotator marked it as not visible, and *unknown* if they did not annotate it at all.
+"""
 
 import math
 from collections.abc import Collection, Iterable
@@ -13,25 +17,25 @@ from medvid_core.data.cases import UNLABELLED, Point
 from medvid_core.errors import DataError
 
 Track = tuple[int, int]
-"""The ``label`` and ``object`` of a mark."""
-_NEAR = 2
+"""The identity of an object across frames: the ``label`` and ``object`` of its marks."""
+_CLICK_TOLERANCE_PX = 2
 """A click within so many pixels of an outline is on its object."""
 
 
 @dataclass(frozen=True, eq=False)
 class Mark:
-    """One object on one frame: a mask, or a box, clicks or both. With none of them, the object is not on this frame.
+    """The annotation of one object on one frame: a mask, or a box, clicks or both. With none, the object is absent.
 
     Attributes:
         label: the value of its class in masks, from 1.
-        object: tells the objects of a class apart, and is the same on all frames of one. The marks with 0 are all that
-            the frame shows of their class.
+        object: the instance id within its class, the same on all frames. Marks with 0 stand for the whole class in
+            this frame.
         mask: bool [H,W].
         box: left, top, right, bottom.
         points: the clicks.
         positive: whether each click lies on the object.
-        stays_away: an object that is not on this frame stays away until it is drawn again.
-        corrects: bool [H,W]: a model's mask that the clicks correct. Away from them, it stays as it is.
+        stays_away: whether an absent object remains absent until it is drawn again.
+        corrects: bool [H,W]: a predicted mask that the clicks correct. Away from them, it stays as it is.
     """
 
     label: int
@@ -49,48 +53,60 @@ class Mark:
         return self.label, self.object
 
     @property
-    def is_hint(self) -> bool:
-        """Whether it says where the object is, and leaves the outline to the model."""
+    def is_prompt(self) -> bool:
+        """Whether it is a box or clicks, which locate the object and leave its outline to the model."""
         return self.mask is None and (self.box is not None or bool(self.points))
 
     @property
     def is_present(self) -> bool:
         """Whether it shows an object."""
-        return self.is_hint or (self.mask is not None and bool(self.mask.any()))
+        return self.is_prompt or (self.mask is not None and bool(self.mask.any()))
 
-    def repeats(self, marks: Iterable[Mark]) -> bool:
-        """Whether it is a box or clicks for an object that one of these marks outlines, and so adds nothing.
+    def is_redundant_with(self, marks: Iterable[Mark]) -> bool:
+        """Return whether it is a box or clicks for an object that one of these marks already outlines.
 
-        Clicks on the object decide. Without any, the box must hold half of an outlined piece, or be half filled by it.
+        Positive clicks decide. Without any, the box must contain half of a connected component of an outline, or be
+        half filled by one.
         """
         masks = [mark.mask for mark in marks if mark.label == self.label and mark.mask is not None]
-        if not self.is_hint or not masks:
+        if not self.is_prompt or not masks:
             return False
         if self.corrects is not None:
             return any((mask & self.corrects).any() for mask in masks)
-        if inside := [point for point, positive in zip(self.points, self.positive, strict=True) if positive]:
-            return any(_window(m, x - _NEAR, y - _NEAR, x + _NEAR, y + _NEAR).any() for m in masks for x, y in inside)
+        if positive_points := [point for point, positive in zip(self.points, self.positive, strict=True) if positive]:
+            return any(
+                _crop_box(
+                    mask,
+                    x - _CLICK_TOLERANCE_PX,
+                    y - _CLICK_TOLERANCE_PX,
+                    x + _CLICK_TOLERANCE_PX,
+                    y + _CLICK_TOLERANCE_PX,
+                ).any()
+                for mask in masks
+                for x, y in positive_points
+            )
         if self.box is None:
             return True
         for mask in masks:
-            pieces, count = ndimage.label(mask, np.ones((3, 3)))
-            boxed = _window(pieces, *self.box)
-            areas, shared = (np.bincount(each.ravel(), minlength=count + 1)[1:] for each in (pieces, boxed))
-            if (2 * shared >= np.minimum(areas, max(boxed.size, 1))).any():
+            components, num_components = ndimage.label(mask, np.ones((3, 3)))
+            boxed = _crop_box(components, *self.box)
+            areas = np.bincount(components.ravel(), minlength=num_components + 1)[1:]
+            areas_in_box = np.bincount(boxed.ravel(), minlength=num_components + 1)[1:]
+            if (2 * areas_in_box >= np.minimum(areas, max(boxed.size, 1))).any():
                 return True
         return False
 
 
 @dataclass(frozen=True, eq=False)
 class Drawing:
-    """All that a person drew on one frame.
+    """The manual annotation of one frame.
 
     Attributes:
         marks: single objects, from the back to the front.
-        mask: the class of every pixel of the frame, uint8 [H,W]; all zero for "nothing here". Unless there are boxes or
-            clicks as well, the frame counts as drawn, and this is its mask.
+        mask: a label map of the whole frame, uint8 [H,W]; all zero for "nothing here". Unless there are boxes or
+            clicks as well, the frame counts as fully annotated, and this is its mask.
         ignored: without a ``mask``, the pixels that are to stay unlabelled, bool [H,W].
-        covered: the rest of the stack of its `Layers`, without the outlines that show. So each class is kept whole.
+        covered: the hidden label maps below the visible one (see `Layers`), so that overlapping classes stay whole.
     """
 
     marks: tuple[Mark, ...] = ()
@@ -101,7 +117,7 @@ class Drawing:
     @property
     def is_complete(self) -> bool:
         """Whether it leaves nothing to the model."""
-        return self.mask is not None and not any(mark.is_hint for mark in self.marks)
+        return self.mask is not None and not any(mark.is_prompt for mark in self.marks)
 
     def all_marks(self) -> tuple[Mark, ...]:
         """Return the marks, and one for each class of ``mask`` that none of them outlines."""
@@ -112,15 +128,15 @@ class Drawing:
         return (*(Mark(label, mask=self.mask == label) for label in labels), *self.marks)
 
     def list_whole_marks(self) -> list[Mark]:
-        """Return `all_marks`, with the pixels of each outline that another class covers."""
+        """Return `all_marks`, with each outline extended by its pixels that another class covers."""
         marks = list(self.all_marks())
         if not self.covered:
             return marks
-        layers = Layers.of((), self.covered)
-        covered_labels = {label for layer in self.covered for label in list_labels(layer)}
-        for label in sorted(covered_labels & self.find_outlined(UNLABELLED - 1)):
+        layers = Layers.from_stack((), self.covered)
+        hidden_labels = {label for layer in self.covered for label in list_labels(layer)}
+        for label in sorted(hidden_labels & self.find_outlined(UNLABELLED - 1)):
             masks = [mark.mask for mark in marks if mark.label == label and mark.mask is not None]
-            covered = layers.find_whole(label) & ~np.any(masks, axis=0)
+            covered = layers.find_full_mask(label) & ~np.any(masks, axis=0)
             if not covered.any():
                 continue
             index = next((index for index, mark in enumerate(marks) if mark.track == (label, 0)), None)
@@ -132,34 +148,38 @@ class Drawing:
         return marks
 
     def limit_to(self, labels: Iterable[int]) -> Drawing:
-        """Return what a drawing with a ``mask`` says about some classes, leaving any other class unknown."""
+        """Convert a drawing with a ``mask`` to marks for the given classes, so that any other class is unknown."""
         if self.mask is None:
             return self
         has_class = _find_class_pixels(self.mask)  # a file may have drawn the background over an outline
         marks = [mark if mark.mask is None else replace(mark, mask=mark.mask & has_class) for mark in self.all_marks()]
-        stated = {mark.label for mark in marks if mark.is_hint or not mark.object}
-        absent = (Mark(label) for label in labels if label not in stated)  # beside numbered objects: there is no other
+        annotated_labels = {mark.label for mark in marks if mark.is_prompt or not mark.object}
+        absent = (
+            Mark(label) for label in labels if label not in annotated_labels
+        )  # beside numbered objects: there is no other
         return Drawing((*marks, *absent), ignored=self.find_ignored(), covered=self.covered)
 
     def find_unknown(self, labels: Iterable[int]) -> list[int]:
-        """Return those of some classes about which it says nothing."""
-        stated = {mark.label for mark in self.marks}
-        return [label for label in labels if self.mask is None and label not in stated]
+        """Return those of the given classes that it does not annotate, not even as absent."""
+        annotated_labels = {mark.label for mark in self.marks}
+        return [label for label in labels if self.mask is None and label not in annotated_labels]
 
-    def complete(self, classes: int, size: Size) -> Drawing:
-        """Return it as a drawn frame if it settles all classes, and otherwise as it is."""
-        if self.mask is not None or self.find_unknown(range(1, classes + 1)) or any(m.is_hint for m in self.marks):
+    def complete(self, num_classes: int, size: Size) -> Drawing:
+        """Return it with a full ``mask`` if it outlines every class or marks it absent, and otherwise unchanged."""
+        if self.mask is not None or self.find_unknown(range(1, num_classes + 1)):
+            return self
+        if any(mark.is_prompt for mark in self.marks):
             return self
         top, *covered = self.list_stack(size)
         return Drawing(self.list_objects(), top, covered=tuple(covered))
 
     def list_objects(self) -> tuple[Mark, ...]:
-        """Return the marks that a ``mask`` cannot stand for: those of the classes with numbered objects."""
+        """Return the marks that a label map cannot represent: those of the classes with instance ids."""
         numbered = {mark.label for mark in self.marks if mark.object}
         return tuple(mark for mark in self.marks if mark.label in numbered and (mark.object or mark.is_present))
 
     def list_stack(self, size: Size) -> list[Array]:
-        """Return masks of classes [H,W]: first what shows in each pixel, then what lies under that, and so on."""
+        """Return label maps [H,W] from top to bottom: first the visible class of each pixel, then the hidden ones."""
         outlines = [mark.mask * np.uint8(mark.label) for mark in reversed(self.marks) if mark.mask is not None]
         if self.mask is not None:
             has_class = _find_class_pixels(self.mask)
@@ -169,12 +189,12 @@ class Drawing:
         return pack_stack([top, *self.covered, *lower, *ignored])
 
     def to_layers(self, size: Size, settled: Collection[int]) -> Layers:
-        """Return its outlines. They speak of the ``settled`` classes, and of those that have an outline."""
+        """Return its outlines as `Layers`, which annotate the ``settled`` classes and those that have an outline."""
         with_outline = {mark.label for mark in self.all_marks() if mark.mask is not None}
         return Layers(frozenset(with_outline.union(settled)), tuple(self.list_stack(size)))
 
     def with_layers(self, layers: Layers, labels: Collection[int]) -> Drawing:
-        """Return its other marks, and the outlines that some layers have of these classes. Nothing else is settled."""
+        """Return a drawing whose outlines of ``labels`` come from ``layers``. The marks of other classes are kept."""
         others = [mark for mark in self.marks if mark.label not in labels]
         top, *lower = layers.select_in_order(labels).stack
         outlines = [Mark(label, mask=top == label if label in top else None) for label in sorted(labels)]
@@ -186,87 +206,96 @@ class Drawing:
         return Drawing((*others, *outlines), ignored=ignored, covered=tuple(covered))
 
     def without(self, label: int) -> Drawing | None:
-        """Return a drawing that has no ``mask`` without a class, which is then unknown; None if nothing is left."""
+        """Remove a class from a drawing that has no ``mask``, so that it is unknown. None if nothing is left."""
         table = np.arange(256, dtype=np.uint8)
         table[label] = 0
         return self.renumber(table)
 
-    def find_outlined(self, classes: int) -> set[int]:
-        """Return the classes of which it leaves nothing to the model."""
-        labels = set(range(1, classes + 1))
-        return labels.difference(self.find_unknown(labels), (mark.label for mark in self.marks if mark.is_hint))
+    def find_outlined(self, num_classes: int) -> set[int]:
+        """Return the classes that it outlines or marks absent, without boxes or clicks that need the model."""
+        labels = set(range(1, num_classes + 1))
+        return labels.difference(self.find_unknown(labels), (mark.label for mark in self.marks if mark.is_prompt))
 
     def find_ignored(self) -> Array | None:
         """Return the pixels that are to stay unlabelled, bool [H,W]; None if there are none."""
         ignored = self.ignored if self.mask is None else self.mask == UNLABELLED
         return ignored if ignored is not None and ignored.any() else None
 
-    def renumber(self, table: Array) -> Drawing | None:
-        """Return it with the label ``table[n]`` for each label n, and without those that become 0; None if empty."""
-        marks = tuple(replace(mark, label=int(table[mark.label])) for mark in self.marks if table[mark.label])
+    def renumber(self, label_mapping: Array) -> Drawing | None:
+        """Return it with each label n mapped to ``label_mapping[n]``. Those mapped to 0 are dropped; None if empty."""
+        marks = tuple(
+            replace(mark, label=int(label_mapping[mark.label])) for mark in self.marks if label_mapping[mark.label]
+        )
         if self.mask is None and not marks:
             return None
-        drawing = Drawing(marks, None if self.mask is None else table[self.mask], self.ignored)
+        drawing = Drawing(marks, None if self.mask is None else label_mapping[self.mask], self.ignored)
         if not self.covered:
             return drawing
-        layers = Layers.of((), self.list_stack(self.covered[0].shape)).renumber(table)
+        layers = Layers.from_stack((), self.list_stack(self.covered[0].shape)).renumber(label_mapping)
         if self.mask is None:
             return drawing.with_layers(layers, drawing.find_outlined(UNLABELLED - 1))
         return replace(drawing, mask=layers.picture, covered=layers.stack[1:])
 
-    def over(self, other: Drawing) -> Drawing:
-        """Return this drawing with the marks of another for the objects that it says nothing about.
+    def merge_over(self, other: Drawing) -> Drawing:
+        """Merge this drawing over another, which supplies the marks of the objects that this one does not annotate.
 
-        A box or click replaces no outline: it is another object, or is left out.
+        A box or click never replaces an outline: it either marks another object, or is dropped.
         """
         if self.mask is not None:
             return self
-        theirs, settled = other.all_marks(), [mark for mark in self.marks if not mark.is_hint]
-        outlines = [old for old in theirs if old.mask is not None and not _speaks_of(settled, old)]
-        if not (own := [mark for mark in self.marks if not mark.repeats(outlines)]):
+        lower_marks = other.all_marks()
+        final_marks = [mark for mark in self.marks if not mark.is_prompt]
+        outlines = [
+            mark for mark in lower_marks if mark.mask is not None and not _has_matching_track(final_marks, mark)
+        ]
+        upper_marks = [mark for mark in self.marks if not mark.is_redundant_with(outlines)]
+        if not upper_marks:
             return other
-        kept = [old for old in theirs if old in outlines or not _speaks_of(own, old)]
+        inherited = [mark for mark in lower_marks if mark in outlines or not _has_matching_track(upper_marks, mark)]
         ignored = other.ignored if self.ignored is None else self.ignored
-        covered = [_fit_placeholders(layer, own, kept) for layer in self.covered]
-        return Drawing((*kept, *own), ignored=ignored, covered=tuple(covered))
+        covered = [_fit_placeholders(layer, upper_marks, inherited) for layer in self.covered]
+        return Drawing((*inherited, *upper_marks), ignored=ignored, covered=tuple(covered))
 
-    def with_outlines(self, other: Drawing) -> Drawing:
+    def merge_outlines(self, other: Drawing) -> Drawing:
         """Return this drawing with the outlines of another for the classes that it leaves to the model."""
-        hinted = {mark.label for mark in self.marks if mark.is_hint}
+        hinted = {mark.label for mark in self.marks if mark.is_prompt}
         outlines = [mark for mark in other.all_marks() if mark.mask is not None and mark.label in hinted]
         if self.mask is None or not outlines:
             return self
         mask = self.mask.copy()
         for mark in outlines:
             mask[np.logical_and(np.asarray(mark.mask), np.isin(self.mask, (0, UNLABELLED)))] = mark.label
-        return replace(self, marks=(*outlines, *(m for m in self.all_marks() if not m.repeats(outlines))), mask=mask)
+        remaining_marks = [mark for mark in self.all_marks() if not mark.is_redundant_with(outlines)]
+        return replace(self, marks=(*outlines, *remaining_marks), mask=mask)
 
-    def check(self, size: Size, classes: int, where: str) -> None:
-        """Refuse a drawing that does not fit the frame or the number of classes.
+    def check(self, size: Size, num_classes: int, location: str) -> None:
+        """Check that the drawing fits the frame size and the number of classes.
 
         Raises:
-            DataError: beginning with ``where``.
+            DataError: it does not; the message begins with ``location``.
         """
         height, width = size
         if self.mask is None and not self.marks:
-            raise DataError(f"{where}: the drawing is empty. Give a mask, a box or clicks.")
-        for mask in (self.mask, *self.covered, *(each for mark in self.marks for each in (mark.mask, mark.corrects))):
+            raise DataError(f"{location}: the drawing is empty. Give a mask, a box or clicks.")
+        for mask in (self.mask, *self.covered, *(array for mark in self.marks for array in (mark.mask, mark.corrects))):
             if mask is not None and mask.shape != size:
                 shape = " x ".join(map(str, mask.shape[::-1]))
-                raise DataError(f"{where}: the mask has {shape} pixels, the frame {width} x {height}.")
+                raise DataError(f"{location}: the mask has {shape} pixels, the frame {width} x {height}.")
         values = set() if self.mask is None else set(np.unique(self.mask[self.mask != 0]).tolist()) - {0, UNLABELLED}
-        if strange := sorted({*values, *(mark.label for mark in self.marks)} - set(range(1, classes + 1))):
-            raise DataError(f"{where}: there is no class {strange[0]}, as there are {classes}. Add it first.")
+        if invalid_labels := sorted({*values, *(mark.label for mark in self.marks)} - set(range(1, num_classes + 1))):
+            raise DataError(
+                f"{location}: there is no class {invalid_labels[0]}, as there are {num_classes}. Add it first."
+            )
         for mark in self.marks:
             if mark.mask is not None and (mark.box is not None or mark.points):
-                raise DataError(f"{where}: an object has a mask as well as a box or clicks. Leave out either.")
+                raise DataError(f"{location}: an object has a mask as well as a box or clicks. Leave out either.")
             if len(mark.points) != len(mark.positive):
-                raise DataError(f"{where}: every click must say whether it lies on the object.")
+                raise DataError(f"{location}: every click must say whether it lies on the object.")
             if mark.box is not None and not (mark.box[0] <= mark.box[2] and mark.box[1] <= mark.box[3]):
-                raise DataError(f"{where}: a box is left, top, right, bottom.")
+                raise DataError(f"{location}: a box is left, top, right, bottom.")
             for x, y in (*mark.points, *((mark.box[:2], mark.box[2:]) if mark.box else ())):
                 if not (math.isfinite(x + y) and -1 <= x <= width and -1 <= y <= height):
-                    raise DataError(f"{where}: ({x:g}, {y:g}) lies outside the frame of {width} x {height} pixels.")
+                    raise DataError(f"{location}: ({x:g}, {y:g}) lies outside the frame of {width} x {height} pixels.")
 
 
 def _find_class_pixels(mask: Array) -> Array:
@@ -274,23 +303,23 @@ def _find_class_pixels(mask: Array) -> Array:
     return has_class
 
 
-def _fit_placeholders(layer: Array, own: Iterable[Mark], others: Collection[Mark]) -> Array:
-    """Return a layer that holds the classes of other marks only where these outline them."""
+def _fit_placeholders(layer: Array, upper_marks: Iterable[Mark], lower_marks: Collection[Mark]) -> Array:
+    """Return a layer in which the classes of the lower marks remain only inside the outlines of those marks."""
     layer = layer.copy()
-    for label in {mark.label for mark in others if not mark.is_hint} - {mark.label for mark in own}:
-        masks = [mark.mask for mark in others if mark.label == label and mark.mask is not None]
+    for label in {mark.label for mark in lower_marks if not mark.is_prompt} - {mark.label for mark in upper_marks}:
+        masks = [mark.mask for mark in lower_marks if mark.label == label and mark.mask is not None]
         layer[(layer == label) & ~np.any(masks, axis=0)] = 0
     return layer
 
 
-def _window(pixels: Array, left: float, top: float, right: float, bottom: float) -> Array:
+def _crop_box(pixels: Array, left: float, top: float, right: float, bottom: float) -> Array:
     return pixels[max(round(top), 0) : round(bottom) + 1, max(round(left), 0) : round(right) + 1]
 
 
-def _speaks_of(marks: Iterable[Mark], other: Mark) -> bool:
-    return any(overlap(mark.track, other.track) for mark in marks)
+def _has_matching_track(marks: Iterable[Mark], other: Mark) -> bool:
+    return any(tracks_may_match(mark.track, other.track) for mark in marks)
 
 
-def overlap(one: Track, other: Track) -> bool:
-    """Whether two tracks may be about the same object."""
-    return one == other or (one[0] == other[0] and 0 in (one[1], other[1]))
+def tracks_may_match(first: Track, second: Track) -> bool:
+    """Return whether two tracks may be the same object. The instance id 0 matches any object of its class."""
+    return first == second or (first[0] == second[0] and 0 in (first[1], second[1]))

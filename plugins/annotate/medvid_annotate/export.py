@@ -1,4 +1,4 @@
-"""Hand the masks to an annotation tool, through the writers of ``predict --format``."""
+"""Export the masks in the format of an annotation tool, through the writers of ``predict --format``."""
 
 from dataclasses import replace
 from itertools import count
@@ -17,7 +17,7 @@ from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.specs import ClipSpec, WriterSpec, resolve
 
-_WRITTEN = ".written.json"
+_HASHES_FILE = ".written.json"
 """The hash of each file of an export, as it was written."""
 
 
@@ -27,14 +27,16 @@ def export(project: Project, spec: WriterSpec, progress: Progress) -> Path:
     Raises:
         MedvidError: the format cannot hold these masks.
     """
-    out, outputs = project.out / "export", (project.folder.output(),)
+    out = project.out / "export"
+    outputs = (project.folder.output(),)
     videos = [video for video in project.videos.values() if "unlabelled" not in project.origins(video.name)]
     cases = [(replace(drop_masks(video.case), targets={}, points={}), out / video.name) for video in videos]
-    provided, size = registry().find("model", MODEL), (project.tracker.image_size,) * 2
+    plugin_entry = registry().find("model", MODEL)
+    size = (project.tracker.image_size,) * 2
     proposers = sorted({proposal.model for video in videos if (proposal := project.proposal(video.name))})
     model = ModelInfo(
-        name=f"a trained model and {provided.full_name}" if proposers else provided.full_name,
-        version=provided.version,
+        name=f"a trained model and {plugin_entry.full_name}" if proposers else plugin_entry.full_name,
+        version=plugin_entry.version,
         config={},
         outputs=outputs,
         clip=ClipSpec(frames=1, size=size),
@@ -42,10 +44,10 @@ def export(project: Project, spec: WriterSpec, progress: Progress) -> Path:
         size=(size[0], size[1]),
     )
     weights = hash_of([project.tracker.identity["weights"], *proposers])
-    made = {"model": {"name": model.name, "version": model.version, "weights": weights}, "settings": {}}
-    _set_aside_if_changed(out, progress)
+    provenance = {"model": {"name": model.name, "version": model.version, "weights": weights}, "settings": {}}
+    _back_up_if_changed(out, progress)
     out.mkdir(exist_ok=True)
-    request = Request(out=out, cases=cases, model=model, made=made, prepared=False, progress=progress)
+    request = Request(out=out, cases=cases, model=model, made=provenance, prepared=False, progress=progress)
     try:
         writer = resolve(spec.build)(request)
         for video, (case, folder) in zip(videos, cases, strict=True):
@@ -53,21 +55,21 @@ def export(project: Project, spec: WriterSpec, progress: Progress) -> Path:
             folder.mkdir(exist_ok=True)
             writer.write(Predicted(folder=folder, prediction=Prediction(case=case, outputs=outputs), masks=masks))
         writer.finish()
-        write_json(out / _WRITTEN, _hashes(out))
-    except OSError:  # what is half written would pass for a correction, and be kept
-        for name, _ in _hashes(out).items() - read_json(out / _WRITTEN).items():
+        write_json(out / _HASHES_FILE, _hash_files(out))
+    except OSError:  # remove partial files: the next export would mistake them for corrections, and keep them
+        for name, _ in _hash_files(out).items() - read_json(out / _HASHES_FILE).items():
             (out / name).unlink()
         raise
     return out
 
 
-def _hashes(out: Path) -> dict[str, str]:
+def _hash_files(out: Path) -> dict[str, str]:
     return {path.relative_to(out).as_posix(): sha256(path) for path in out.rglob("[!.]*") if path.is_file()}
 
 
-def _set_aside_if_changed(out: Path, progress: Progress) -> None:
+def _back_up_if_changed(out: Path, progress: Progress) -> None:
     """Rename an earlier export that may hold corrections: a tool such as 3D Slicer saves to the file that it opened."""
-    if not _hashes(out).items() <= read_json(out / _WRITTEN).items():
-        kept = next(path for n in count(1) if not (path := out.with_name(f"{out.name}-changed-{n}")).exists())
-        out.rename(kept)
-        progress.note(f"the last export has changed, and is kept as {kept}. Put corrections beside the videos")
+    if not _hash_files(out).items() <= read_json(out / _HASHES_FILE).items():
+        backup = next(path for n in count(1) if not (path := out.with_name(f"{out.name}-changed-{n}")).exists())
+        out.rename(backup)
+        progress.note(f"the last export has changed, and is kept as {backup}. Put corrections beside the videos")

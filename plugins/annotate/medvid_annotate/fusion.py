@@ -1,4 +1,4 @@
-"""Make the model's masks of a frame from what was followed to it, and judge how doubtful they are."""
+"""Blend the forward and backward tracking results of a frame into masks, and estimate their uncertainty."""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -6,15 +6,22 @@ from dataclasses import dataclass
 import numpy as np
 
 from medvid_annotate.layers import Layers, Size
-from medvid_annotate.plan import Origin, Plan
-from medvid_annotate.review import REASONS, combined
+from medvid_annotate.plan import Plan, TrackStart
+from medvid_annotate.review import REASONS, combine_uncertainties
 from medvid_annotate.tracking import Found
 from medvid_core.arrays import Array
 
 
 @dataclass(frozen=True)
-class _Side:
-    """What one keyframe says about a track in a frame; ``distance`` is in frames, and the scores are SAM 2's own."""
+class _DirectionEstimate:
+    """A track's mask in a frame, as propagated from one keyframe.
+
+    Attributes:
+        probability: the foreground probability, [H,W].
+        distance: from the keyframe, in frames.
+        present: SAM 2's probability that the object is visible.
+        quality: SAM 2's predicted IoU.
+    """
 
     probability: Array
     distance: int
@@ -23,61 +30,66 @@ class _Side:
 
 
 class Fusion:
-    """Joins the two directions, for the frames of a video in rising order.
+    """Blends the results of both tracking directions. Frames must be requested in ascending order.
 
     Args:
-        plan: of the video.
-        size: of its frames.
-        found: returns what was found from a keyframe, in a direction, so many frames away.
+        plan: the video's propagation plan.
+        size: the height and width of its frames.
+        load_result: returns the tracking result for a keyframe, a direction and a distance in frames.
     """
 
-    def __init__(self, plan: Plan, size: Size, found: Callable[[int, int, int], Found]) -> None:
-        self.plan, self.size, self.found = plan, size, found
+    def __init__(self, plan: Plan, size: Size, load_result: Callable[[int, int, int], Found]) -> None:
+        self.plan = plan
+        self.size = size
+        self.load_result = load_result
 
     def predict(
         self, frame: int, known: Collection[int], proposed: tuple[Array, float] | None = None
     ) -> tuple[Layers, float, str]:
-        """Return the model's whole mask of each class on a frame, their doubt from 0 to 1, and its main reason.
+        """Return a frame's predicted mask of each class, their uncertainty from 0 to 1, and its main reason.
 
-        Probabilities are averaged, with more weight on the nearer keyframe. Nothing is followed onto a frame that
-        settles its class.
+        Probabilities are averaged, with more weight on the nearer keyframe. A class that is fully outlined on this
+        frame is not predicted.
 
         Args:
-            frame: its number.
-            known: the classes that somebody has looked for in the video.
-            proposed: a trained model's classes [H,W] and their doubt. Boxes, clicks and outlines go before them.
+            frame: its index.
+            known: the classes that have been annotated or proposed anywhere in the video.
+            proposed: a trained model's label map [H,W] and its uncertainty. Boxes, clicks and outlines take precedence.
         """
         keyframe = self.plan.keyframes.get(frame)
         settled = keyframe.settled if keyframe else frozenset()
-        marked = keyframe.stated if keyframe else set()
-        followed = (set(known) - self.plan.proposed | marked) - settled
-        probabilities, judged = self._join_directions(frame, followed)
-        layers = Layers.of(followed, self._stack(probabilities))
-        doubts = [(combined(reasons), REASONS[max(reasons, key=reasons.__getitem__)]) for reasons in judged]
+        marked_labels = keyframe.annotated_labels if keyframe else set()
+        tracked_labels = (set(known) - self.plan.proposed | marked_labels) - settled
+        probabilities, track_uncertainties = self._blend_directions(frame, tracked_labels)
+        layers = Layers.from_stack(tracked_labels, self._stack_classes(probabilities))
+        uncertainties = [
+            (combine_uncertainties(reasons), REASONS[max(reasons, key=reasons.__getitem__)])
+            for reasons in track_uncertainties
+        ]
         if proposed is not None:
-            layers = Layers.of(self.plan.proposed, [proposed[0]]).replace_classes(layers)
-            doubts.insert(0, (proposed[1], REASONS["proposed"]))
-        doubt, reason = max(doubts, key=lambda pair: pair[0], default=(0.0, ""))
-        return layers, doubt, reason
+            layers = Layers.from_stack(self.plan.proposed, [proposed[0]]).replace_classes(layers)
+            uncertainties.insert(0, (proposed[1], REASONS["proposed"]))
+        uncertainty, reason = max(uncertainties, key=lambda pair: pair[0], default=(0.0, ""))
+        return layers, uncertainty, reason
 
-    def _join_directions(self, frame: int, labels: Collection[int]) -> tuple[dict[int, Array], list[dict[str, float]]]:
-        """Return the probability [H,W] of each of some classes that reaches a frame, and the doubts of each track."""
+    def _blend_directions(self, frame: int, labels: Collection[int]) -> tuple[dict[int, Array], list[dict[str, float]]]:
+        """Return the probability [H,W] of each given class that reaches a frame, and each track's uncertainties."""
         probabilities: dict[int, Array] = {}
-        judged = []
+        track_uncertainties = []
         for track in (track for track in self.plan.tracks if track[0] in labels):
             origins = self.plan.origins(track, frame)
-            sides = [side for origin in origins if (side := self._side(origin, frame)) is not None]
-            if not sides:
+            estimates = [side for origin in origins if (side := self._estimate_from(origin, frame)) is not None]
+            if not estimates:
                 continue
-            weights = np.array([1 / max(side.distance, 1) for side in sides], np.float32)
+            weights = np.array([1 / max(side.distance, 1) for side in estimates], np.float32)
             weights /= weights.sum()
-            probability = np.tensordot(weights, [side.probability for side in sides], 1)
+            probability = np.tensordot(weights, [side.probability for side in estimates], 1)
             probabilities[track[0]] = np.maximum(probability, probabilities.get(track[0], 0))
-            judged.append(_list_doubts(sides, weights))
-        return probabilities, judged
+            track_uncertainties.append(_estimate_dice_losses(estimates, weights))
+        return probabilities, track_uncertainties
 
-    def _stack(self, probabilities: dict[int, Array]) -> list[Array]:
-        """Return a stack of classes, in the order in which they were drawn over each other, or else by probability."""
+    def _stack_classes(self, probabilities: dict[int, Array]) -> list[Array]:
+        """Threshold the probabilities into a stack of label maps. Overlaps follow the drawn order, then probability."""
         masks = [(probability > 0.5) * np.uint8(label) for label, probability in probabilities.items()]
         if len(masks) < 2:
             return masks or [np.zeros(self.size, np.uint8)]
@@ -88,21 +100,25 @@ class Fusion:
         stack[:, overlaps] = np.take_along_axis(stack[:, overlaps], order, axis=0)
         return list(stack)
 
-    def _side(self, origin: Origin, frame: int) -> _Side | None:
-        keyframe, distance = origin.keyframe, abs(frame - origin.keyframe.frame)
-        sources = origin.sources if distance else tuple(each for each in origin.sources if each in keyframe.hinted)
+    def _estimate_from(self, origin: TrackStart, frame: int) -> _DirectionEstimate | None:
+        """Return a track's mask as propagated from one keyframe; None if that keyframe contributes nothing."""
+        keyframe = origin.keyframe
+        distance = abs(frame - keyframe.frame)
+        sources = origin.sources if distance else tuple(track for track in origin.sources if track in keyframe.hinted)
         if not sources:
             return None
-        places = [keyframe.present.index(source) for source in sources]
-        found = self.found(keyframe.frame, origin.direction, distance)
-        present, quality = float(found.scores[places, 0].max()), float(found.scores[places, 1].min())
-        return _Side(found.probability(places, self.size), distance, present, quality)
+        object_indices = [keyframe.present.index(source) for source in sources]
+        result = self.load_result(keyframe.frame, origin.direction, distance)
+        present = float(result.scores[object_indices, 0].max())
+        quality = float(result.scores[object_indices, 1].min())
+        return _DirectionEstimate(result.probability(object_indices, self.size), distance, present, quality)
 
 
-def _list_doubts(sides: list[_Side], weights: Array) -> dict[str, float]:
-    """Return the reasons to doubt the mask of one track, each as the share of Dice that it suggests is lost.
+def _estimate_dice_losses(estimates: list[_DirectionEstimate], weights: Array) -> dict[str, float]:
+    """Return the uncertainty signals of one track's mask, each as the fraction of Dice that it suggests is lost.
 
     Of the signals in ``benchmarks/review.py``, only these two beat the distance from a drawn frame on every clip.
     """
-    present, iou = float(weights @ [side.present for side in sides]), float(weights @ [side.quality for side in sides])
+    present = float(weights @ [estimate.present for estimate in estimates])
+    iou = float(weights @ [estimate.quality for estimate in estimates])
     return {"unsure": 1 - 2 * iou / (1 + iou), "lost": 1 - present}

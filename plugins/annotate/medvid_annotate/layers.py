@@ -1,4 +1,4 @@
-"""The classes of one frame, each whole, and the picture that is derived from them."""
+"""Overlapping class masks of one frame, stored as a stack of label maps like the layers of an image editor."""
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -14,83 +14,89 @@ Size = tuple[int, int]
 
 @dataclass(frozen=True, eq=False)
 class Layers:
-    """The whole mask of each of some classes, and their order in each pixel. A class only covers what lies under it.
+    """The full mask of each class, and the classes' order in each pixel. A class hides, but never erases, another.
 
     Attributes:
-        labels: the classes that it speaks of. One without any pixel is absent; any other class is unknown.
-        stack: masks of labels, uint8 [H,W]: first what shows in each pixel, then what lies under that, and so on. A
-            class outside ``labels`` is a placeholder, which says where in the order `over` is to put that class.
+        labels: the annotated classes. One of them without any pixel is absent; any other class is unknown.
+        stack: label maps, uint8 [H,W], from top to bottom: first the visible class of each pixel, then the hidden ones.
+            A class outside ``labels`` is a placeholder for the depth at which `Layers.merge_over` inserts that class.
     """
 
     labels: frozenset[int]
     stack: tuple[Array, ...]
 
     @classmethod
-    def of(cls, labels: Iterable[int], stack: Iterable[Array]) -> Layers:
-        """Return those of at least one mask of labels, the top one first."""
+    def from_stack(cls, labels: Iterable[int], stack: Iterable[Array]) -> Layers:
+        """Build layers from at least one label map, the top one first."""
         return cls(frozenset(labels), tuple(pack_stack(stack)))
 
     @classmethod
-    def of_masks(cls, masks: Mapping[int, Array], size: Size) -> Layers:
-        """Return those of a bool mask for each label, the top one first."""
-        return cls.of(masks, [np.zeros(size, np.uint8), *(mask * np.uint8(label) for label, mask in masks.items())])
+    def from_masks(cls, masks: Mapping[int, Array], size: Size) -> Layers:
+        """Build layers from a boolean mask for each label, the top one first."""
+        return cls.from_stack(
+            masks, [np.zeros(size, np.uint8), *(mask * np.uint8(label) for label, mask in masks.items())]
+        )
 
     @property
     def picture(self) -> Array:
-        """The class that shows in each pixel, uint8 [H,W]."""
+        """The visible class of each pixel, uint8 [H,W]."""
         return self.stack[0]
 
-    def find_whole(self, label: int) -> Array:
+    def find_full_mask(self, label: int) -> Array:
         """Return all pixels of a class, also the covered ones, bool [H,W]."""
-        whole: Array = np.any([layer == label for layer in self.stack], axis=0)
-        return whole
+        full_mask: Array = np.any([layer == label for layer in self.stack], axis=0)
+        return full_mask
 
     def select(self, labels: Collection[int]) -> Layers:
         """Return only these classes, and the pixels that are to stay unlabelled. There must be no placeholders."""
         if self.labels.issubset(labels):
             return self
-        kept = self.labels.intersection(labels)
-        return Layers.of(kept, (layer * _find_labels(layer, [*kept, UNLABELLED]) for layer in self.stack))
+        selected_labels = self.labels.intersection(labels)
+        return Layers.from_stack(
+            selected_labels, (layer * _find_labels(layer, [*selected_labels, UNLABELLED]) for layer in self.stack)
+        )
 
     def select_in_order(self, labels: Collection[int]) -> Layers:
         """Return only these classes. Where another class covers one of them, it stays as a placeholder."""
-        covers_kept = np.zeros(self.picture.shape, bool)
+        covers_selected = np.zeros(self.picture.shape, bool)
         stack: list[Array] = []
         for layer in reversed(self.stack):
-            covers_kept |= _find_labels(layer, labels)
-            stack.insert(0, np.where(covers_kept | (layer == UNLABELLED), layer, 0))
-        return Layers.of(labels, stack)
+            covers_selected |= _find_labels(layer, labels)
+            stack.insert(0, np.where(covers_selected | (layer == UNLABELLED), layer, 0))
+        return Layers.from_stack(labels, stack)
 
-    def over(self, lower: Layers) -> Layers:
-        """Return these classes on top of others, which also take the places that are held for them."""
+    def merge_over(self, lower: Layers) -> Layers:
+        """Return these layers on top of ``lower``, whose classes also fill the placeholders."""
         stack = []
         for layer in self.stack:
             is_kept = _find_labels(layer, [*self.labels, UNLABELLED])
             for lower_layer in lower.stack:
                 is_kept |= layer == lower_layer
             stack.append(layer * is_kept)
-        return Layers.of(self.labels | lower.labels, [*stack, *lower.stack])
+        return Layers.from_stack(self.labels | lower.labels, [*stack, *lower.stack])
 
     def replace_classes(self, upper: Layers) -> Layers:
-        """Return them with some classes replaced or added, on top."""
-        return upper.over(self.select(self.labels - upper.labels))
+        """Return layers in which the classes of ``upper`` are replaced or added, on top."""
+        return upper.merge_over(self.select(self.labels - upper.labels))
 
-    def reshape_class(self, label: int, whole: Array) -> Layers:
-        """Return them with another mask of a class. It keeps its place in the order, and gains pixels on top."""
-        return self.erase(label, ~whole).paint(label, whole & ~self.find_whole(label))
+    def reshape_class(self, label: int, full_mask: Array) -> Layers:
+        """Return layers with a new mask for a class. Its old pixels keep their depth, and new ones are on top."""
+        return self.erase(label, ~full_mask).paint(label, full_mask & ~self.find_full_mask(label))
 
     def paint(self, label: int, pixels: Array) -> Layers:
-        """Return them with a class on top in some pixels."""
-        return Layers.of(self.labels | {label}, [pixels * np.uint8(label), *self.stack])
+        """Return layers with a class on top in the given pixels."""
+        return Layers.from_stack(self.labels | {label}, [pixels * np.uint8(label), *self.stack])
 
     def erase(self, label: int, pixels: Array | bool = True) -> Layers:
-        """Return them without a class in some pixels, or in all. What it covered there shows again."""
+        """Return layers without a class in the given pixels, or in all. What it covered there is visible again."""
         stack = (np.where((layer == label) & pixels, 0, layer) for layer in self.stack)
-        return Layers.of(self.labels | {label}, stack)
+        return Layers.from_stack(self.labels | {label}, stack)
 
-    def renumber(self, table: Array) -> Layers:
-        """Return them with the label ``table[n]`` for each label n, and without those that become 0."""
-        return Layers.of({int(table[label]) for label in self.labels} - {0}, (table[layer] for layer in self.stack))
+    def renumber(self, label_mapping: Array) -> Layers:
+        """Return layers with each label n mapped to ``label_mapping[n]``. Those mapped to 0 are dropped."""
+        return Layers.from_stack(
+            {int(label_mapping[label]) for label in self.labels} - {0}, (label_mapping[layer] for layer in self.stack)
+        )
 
 
 def list_labels(mask: Array) -> list[int]:
@@ -105,13 +111,13 @@ def _find_labels(layer: Array, labels: Collection[int]) -> Array:
 
 
 def pack_stack(stack: Iterable[Array]) -> list[Array]:
-    """Return a stack in which the classes of each pixel have moved up into its gaps, and each of them occurs once."""
+    """Compact a stack of label maps: in each pixel, classes move up over the background, and duplicates are removed."""
     packed: list[Array] = []
     for layer in stack:
-        rest = layer.copy()
+        remaining = layer.copy()
         for upper in packed:
-            np.copyto(upper, rest, where=upper == 0)
-            rest[rest == upper] = 0
-        if rest.any() or not packed:
-            packed.append(rest)
+            np.copyto(upper, remaining, where=upper == 0)
+            remaining[remaining == upper] = 0
+        if remaining.any() or not packed:
+            packed.append(remaining)
     return packed

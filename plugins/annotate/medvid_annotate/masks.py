@@ -1,6 +1,6 @@
-"""Derive the mask of a frame from what a person drew and what a model predicted, and say who made it.
+"""Merge the manual and the predicted layers of a frame into its final mask, and determine the mask's origin.
 
-The page, its timeline and the data set all take their answer from here.
+The page, its timeline and the written data set all get their masks from here.
 """
 
 from dataclasses import dataclass
@@ -14,36 +14,36 @@ from medvid_annotate.plan import Keyframe
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED
 
-Origin = Literal["drawn", "model-labelled", "unlabelled"]
+MaskOrigin = Literal["drawn", "model-labelled", "unlabelled"]
 
 
 @dataclass(frozen=True, eq=False)
 class FrameMask:
-    """The classes of one frame.
+    """The final mask of one frame, with the layers that it was made from.
 
     Attributes:
-        layers: what a person drew, and the model's masks of the other classes.
-        picture: the mask for the data set, uint8 [H,W]. It leaves out the classes that are unknown in the video.
-        origin: who made the picture. It is unlabelled as long as a class is neither drawn nor predicted.
-        predicted: the model's masks, also of the classes that are drawn.
-        is_plain: whether the picture shows all that is predicted, and nothing else.
+        layers: the manual layers, and the predicted masks of the other classes.
+        label_map: the mask for the data set, uint8 [H,W]. It omits the classes that are unknown in the video.
+        origin: who made the mask. It is unlabelled as long as a class is neither drawn nor predicted.
+        predicted: the predicted masks, also of the classes that are drawn.
+        is_plain: whether the label map equals the prediction, which then need not be stored separately.
     """
 
     layers: Layers
-    picture: Array
-    origin: Origin
+    label_map: Array
+    origin: MaskOrigin
     predicted: Layers
     is_plain: bool
 
 
 @dataclass(frozen=True)
-class Coverage:
-    """Which classes the masks of a video hold.
+class ClassCoverage:
+    """Which classes are annotated in the masks of a video.
 
     Attributes:
         labels: all classes of the project.
-        unknown: those that its masks leave out: nobody has looked for them, or they have yet to be followed.
-        absent: those that a person has found absent, and that no frame shows. No model has a part in their masks.
+        unknown: those that the masks omit: nobody has annotated them, or they have not been propagated yet.
+        absent: those that a person has marked absent, and that no frame shows. They need no prediction.
     """
 
     labels: frozenset[int]
@@ -56,46 +56,50 @@ class Coverage:
         return self.labels - self.unknown
 
     def is_drawn(self, keyframe: Keyframe | None) -> bool:
-        """Whether a person has settled all that the mask of a frame says."""
+        """Return whether a frame's mask is entirely manual."""
         if keyframe is None or self.known.isdisjoint(keyframe.settled):
             return False
         return self.known <= keyframe.settled | self.absent
 
     def derive_mask(self, keyframe: Keyframe | None, drawing: Drawing | None, predicted: Layers) -> FrameMask:
-        """Return the classes of a frame, given its drawing with the summary of that, and the model's masks."""
+        """Return the final mask of a frame, given its keyframe summary, its drawing and the predicted masks."""
         is_drawn = self.is_drawn(keyframe)
         settled = keyframe.settled if keyframe else frozenset()
         left_to_model = self.labels - settled - (self.absent if is_drawn else frozenset())
         layers = predicted.select(left_to_model)
-        for label in layers.labels & self.absent:  # the marks that it was followed from are gone
+        for label in layers.labels & self.absent:  # the marks that it was propagated from have been deleted
             layers = layers.erase(label)
         if drawing is not None:
-            drawn = drawing.to_layers(predicted.picture.shape, settled)
-            layers = drawn if drawing.is_complete else drawn.over(layers)
-        origin: Origin = "unlabelled"
+            manual_layers = drawing.to_layers(predicted.picture.shape, settled)
+            layers = manual_layers if drawing.is_complete else manual_layers.merge_over(layers)
+        origin: MaskOrigin = "unlabelled"
         if is_drawn:
             origin = "drawn"
         elif self.known & predicted.labels and self.known <= settled | predicted.labels:
             origin = "model-labelled"
-        picture = layers.select(self.known).picture
-        shows_all = len(predicted.stack) == 1 and np.array_equal(picture, predicted.picture)
+        label_map = layers.select(self.known).picture
+        shows_all = len(predicted.stack) == 1 and np.array_equal(label_map, predicted.picture)
         is_plain = drawing is None and predicted.labels == self.known and shows_all
-        return FrameMask(layers, picture, origin, predicted, is_plain)
+        return FrameMask(layers, label_map, origin, predicted, is_plain)
 
-    def adopt_picture(self, picture: Array, before: Layers, own: Drawing | None) -> Drawing:
-        """Return the drawing that an edited picture stands for. What it did not show, covered or unknown, stays.
+    def convert_edited_mask(self, edited_map: Array, old_layers: Layers, old_drawing: Drawing | None) -> Drawing:
+        """Convert a mask that was edited in an image editor to a drawing. Hidden and unknown classes are preserved.
 
         Args:
-            picture: the classes [H,W] in a file that someone has painted on.
-            before: the layers from which the file was made.
-            own: what had been drawn on the frame in this project.
+            edited_map: the label map [H,W] in the edited file.
+            old_layers: the layers from which the file was written.
+            old_drawing: what had been drawn on the frame in this project.
         """
-        shown = (self.known or self.labels).union(list_labels(picture)) - {UNLABELLED}
-        old_picture, *covered = before.select(shown).stack
-        layers = Layers.of(shown, [picture, *(np.where(picture == old_picture, layer, 0) for layer in covered)])
-        if shown == self.labels:
-            return Drawing(mask=picture, covered=layers.stack[1:])
-        own = (own or Drawing()).limit_to(self.labels)
-        unshown = own.find_outlined(len(self.labels)) - shown
-        layers = Layers.of_masks({label: before.find_whole(label) for label in unshown}, picture.shape).over(layers)
-        return own.with_layers(layers, layers.labels)
+        visible_labels = (self.known or self.labels).union(list_labels(edited_map)) - {UNLABELLED}
+        old_map, *covered = old_layers.select(visible_labels).stack
+        layers = Layers.from_stack(
+            visible_labels, [edited_map, *(np.where(edited_map == old_map, layer, 0) for layer in covered)]
+        )
+        if visible_labels == self.labels:
+            return Drawing(mask=edited_map, covered=layers.stack[1:])
+        old_drawing = (old_drawing or Drawing()).limit_to(self.labels)
+        hidden_labels = old_drawing.find_outlined(len(self.labels)) - visible_labels
+        layers = Layers.from_masks(
+            {label: old_layers.find_full_mask(label) for label in hidden_labels}, edited_map.shape
+        ).merge_over(layers)
+        return old_drawing.with_layers(layers, layers.labels)

@@ -1,4 +1,4 @@
-"""Which SAM 2 follows the objects, and loading it."""
+"""Select and load the SAM 2 model that tracks the objects."""
 
 import threading
 from pathlib import Path
@@ -14,8 +14,9 @@ from medvid_core.specs import ModelSpec, OutputSpec
 from medvid_standard.annotated import AnnotatedFolder
 
 MODEL = "sam2-video"
-"""Offered by the package medvid_medivista_sam."""
-WEIGHTS, IMAGE_SIZE = "sam2.1-hiera-tiny", 512
+"""The model's name in the registry. The package medvid_medivista_sam provides it."""
+WEIGHTS = "sam2.1-hiera-tiny"
+IMAGE_SIZE = 512
 _OUTPUTS = (OutputSpec(name="mask", task="segmentation", classes=("object",)),)
 
 
@@ -24,8 +25,8 @@ class Tracker:
 
     Attributes:
         weights: a published name, a file, or a folder for transformers.
-        image_size: the side in pixels at which it sees the frames.
-        identity: what its results depend on; it names no path.
+        image_size: the side of its square input, in pixels.
+        identity: the weights and the size, for cache keys; it names no path.
     """
 
     def __init__(self, weights: str, image_size: int, agreed: bool = False) -> None:
@@ -33,16 +34,17 @@ class Tracker:
             raise ConfigError(f"--image-size {image_size} must be a positive multiple of 32, such as 512.")
         path = Path(weights)
         file = path / "model.safetensors" if path.is_dir() else path
-        # A link keeps its name: in the cache of Hugging Face, its target has no ending.
-        self.weights, self.image_size = str(path.parent.resolve() / path.name) if path.exists() else weights, image_size
+        # A symbolic link is not resolved: in the cache of Hugging Face, its target has no file extension.
+        self.weights = str(path.parent.resolve() / path.name) if path.exists() else weights
+        self.image_size = image_size
         self.identity = {"weights": sha256(file) if file.is_file() else weights, "image_size": image_size}
         self._agreed = agreed
         self._lock = threading.Lock()
         self._model: Any = None
 
     @classmethod
-    def chosen(cls, folder: AnnotatedFolder, weights: str, image_size: int, agreed: bool) -> Tracker:
-        """Return the one that is asked for, or else that of an output folder, or the default; the folder notes it.
+    def from_options(cls, folder: AnnotatedFolder, weights: str, image_size: int, agreed: bool) -> Tracker:
+        """Return the tracker of the options, else of the output folder, else the default. The folder records it.
 
         Raises:
             ConfigError: the size cannot be used. CheckpointError: there are no such weights.
@@ -58,7 +60,7 @@ class Tracker:
         """Return the network on the chosen device. Missing weights are downloaded if the user agrees.
 
         Raises:
-            MedvidError: the weights cannot be had, or are not those of SAM 2.
+            MedvidError: the weights are unavailable, or are not those of SAM 2.
         """
         with self._lock:
             if self._model is None:
@@ -68,14 +70,14 @@ class Tracker:
     def _build(self) -> Any:
         if Path(self.weights).is_dir():
             return create_model(MODEL, outputs=_OUTPUTS, weights=self.weights, image_size=self.image_size)
-        found = find([registry().get(ModelSpec, MODEL)], Path(self.weights))
-        variant = found.listed.settings.get("model.variant") if found.listed else None
+        weights_entry = find([registry().get(ModelSpec, MODEL)], Path(self.weights))
+        variant = weights_entry.listed.settings.get("model.variant") if weights_entry.listed else None
         if not variant:
             raise CheckpointError(f"{self.weights} holds no SAM 2.1. For the names, see: medvid-run plugins weights")
-        file = found.fetch(self._agreed)
+        file = weights_entry.fetch(self._agreed)
         model = create_model(MODEL, outputs=_OUTPUTS, variant=variant, image_size=self.image_size)
-        if found.source:
-            import_weights(model, file, found.source)
-        else:  # of a run
+        if weights_entry.source:
+            import_weights(model, file, weights_entry.source)
+        else:  # the weights come from a training run
             model.load_state_dict(load_model(file).state_dict())
         return model

@@ -1,4 +1,4 @@
-"""Choose the output folder for some videos, and check that it is theirs."""
+"""Find or create the output folder for a set of videos, and check that it belongs to them."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,10 +10,11 @@ from medvid_standard.annotated import AnnotatedFolder
 
 
 def open_folder(source: Path, out: Path | None, settings: Sequence[str], prompts: Path | None) -> AnnotatedFolder:
-    """Return the output folder, with what it remembers unless something else is given; nothing is written.
+    """Return the output folder. Its stored settings and prompts apply unless new ones are given. Nothing is written.
 
     Raises:
-        DataError: the videos are not there. ConfigError: the folder lies among them, or holds something else.
+        DataError: the videos do not exist.
+        ConfigError: the output folder lies inside the source, or holds something else.
     """
     check_words(settings)
     folder = AnnotatedFolder.open(source) if out is None else None
@@ -22,7 +23,7 @@ def open_folder(source: Path, out: Path | None, settings: Sequence[str], prompts
             raise DataError(f"There is no file or folder {source} to annotate. {for_path(source, 'Check the path.')}")
         source = source.resolve()
         name = source.name if source.is_dir() else source.stem
-        folder = _folder_for(source, (out or source.with_name(f"{name}-annotated")).resolve())
+        folder = _open_output_folder(source, (out or source.with_name(f"{name}-annotated")).resolve())
     elif not folder.source.exists():
         raise DataError(
             f"The videos of {source} were at {folder.source}, which does not exist. Say where they are now: "
@@ -33,16 +34,19 @@ def open_folder(source: Path, out: Path | None, settings: Sequence[str], prompts
     return folder
 
 
-def _folder_for(source: Path, out: Path) -> AnnotatedFolder:
+def _open_output_folder(source: Path, out: Path) -> AnnotatedFolder:
     if out.is_relative_to(source):
         raise ConfigError(f"Masks inside {source} would be taken for videos. Give an --out outside it.")
-    if (folder := AnnotatedFolder.open(out)) is None:
+    folder = AnnotatedFolder.open(out)
+    if folder is None:
         if out.exists() and (not out.is_dir() or any(not path.name.startswith(".") for path in out.iterdir())):
             raise ConfigError(f"{out} exists, and annotate did not write it. Give a new or empty folder as --out.")
         return AnnotatedFolder(out, source)
-    before = folder.source
-    is_same = source in (before, before.parent) or (source.is_file() and source.parent in (before, before.parent))
-    if before.exists() and not is_same:
-        raise ConfigError(f"{out} holds the masks of {before}. Give another --out for {source}.")
+    old_source = folder.source
+    is_same = source in (old_source, old_source.parent) or (
+        source.is_file() and source.parent in (old_source, old_source.parent)
+    )
+    if old_source.exists() and not is_same:
+        raise ConfigError(f"{out} holds the masks of {old_source}. Give another --out for {source}.")
     folder.source = source
     return folder

@@ -1,8 +1,8 @@
-"""Decide what is followed from where.
+"""Plan the propagation: which objects are tracked from which keyframes, in which direction, and how far.
 
-Each keyframe is followed by itself, forwards and backwards, until its objects are drawn again. So a frame between two
-keyframes is reached from both, whose disagreement shows errors; objects need not be matched between keyframes; and a
-correction leaves all that was computed from other keyframes valid.
+Each keyframe is tracked independently, forwards and backwards, until its objects are annotated again. So a frame
+between two keyframes is reached from both, whose disagreement shows errors; objects need not be matched between
+keyframes; and a correction leaves the results of all other keyframes valid.
 """
 
 from bisect import bisect_left
@@ -13,24 +13,24 @@ from itertools import combinations
 import numpy as np
 
 from medvid.system.hashes import hash_of
-from medvid_annotate.drawings import Drawing, Mark, Track, overlap
+from medvid_annotate.drawings import Drawing, Mark, Track, tracks_may_match
 from medvid_core.data.cases import UNLABELLED
 
 
 @dataclass(frozen=True)
 class Keyframe:
-    """What a drawing says, without its pixels.
+    """A summary of a frame's drawing, without its pixels.
 
     Attributes:
-        frame: its number.
+        frame: its index.
         digest: the hash of the drawing.
-        is_complete: whether it says all about the frame.
+        is_complete: whether the frame is fully annotated by hand.
         present: the tracks that it shows, in order.
-        absent: those that it says are not there, each with whether it stays away.
-        hinted: those whose outline it leaves to the model.
-        settled: the classes of which it leaves nothing to the model.
-        prompt_digest: the hash of what SAM 2 is given.
-        covers: pairs of the labels of a class and of another that it covers.
+        absent: the tracks that are marked absent, each with whether it remains absent until it is drawn again.
+        hinted: the tracks that have only a box or clicks, so that the model must find their outline.
+        settled: the classes that are outlined or marked absent, so that they need no prediction.
+        prompt_digest: the hash of the prompts for SAM 2.
+        occlusions: pairs of the label of a class and of another that it covers.
     """
 
     frame: int
@@ -41,44 +41,49 @@ class Keyframe:
     hinted: frozenset[Track]
     settled: frozenset[int]
     prompt_digest: str
-    covers: frozenset[tuple[int, int]]
+    occlusions: frozenset[tuple[int, int]]
 
     @classmethod
     def of(cls, frame: int, drawing: Drawing, settled: Collection[int]) -> Keyframe:
-        """Return the summary of a drawing that settles some classes."""
+        """Summarise a drawing. ``settled`` are the classes that need no prediction on its frame."""
         marks = drawing.list_whole_marks()
         prompts = [mark for mark in marks if mark.is_present]
         present = tuple(dict.fromkeys(mark.track for mark in prompts))
         return cls(
             frame=frame,
-            digest=digest_of(drawing),
+            digest=hash_drawing(drawing),
             is_complete=drawing.is_complete,
             present=present,
             absent={mark.track: mark.stays_away for mark in marks if mark.track not in present},
-            hinted=frozenset(mark.track for mark in marks if mark.is_hint),
+            hinted=frozenset(mark.track for mark in marks if mark.is_prompt),
             settled=frozenset(settled),
             prompt_digest=hash_of([[present.index(mark.track), hash_prompt(mark)] for mark in prompts]),
-            covers=_find_covers(drawing, prompts),
+            occlusions=_find_occlusions(drawing, prompts),
         )
 
     @property
-    def stated(self) -> set[int]:
-        """The classes about which it says anything."""
+    def annotated_labels(self) -> set[int]:
+        """The classes that it annotates, as present or as absent."""
         return {label for label, _ in (*self.present, *self.absent)} | self.settled
 
     def sources(self, track: Track) -> tuple[Track, ...] | None:
-        """Return the tracks of this frame that stand for a track: none if it is absent, and None if that is unknown."""
-        if track[1] and track in self.absent:
+        """Return this frame's tracks that match a track: an empty tuple if it is absent, and None if it is unknown."""
+        label, instance_id = track
+        if instance_id and track in self.absent:
             return ()
-        if track[1] and track in self.present:
+        if instance_id and track in self.present:
             return (track,)
-        if self.is_complete or any(overlap(track, own) for own in self.present) or (track[0], 0) in self.absent:
-            return tuple(own for own in self.present if own[0] == track[0])
+        if (
+            self.is_complete
+            or any(tracks_may_match(track, other) for other in self.present)
+            or (label, 0) in self.absent
+        ):
+            return tuple(other for other in self.present if other[0] == label)
         return None
 
 
-def _find_covers(drawing: Drawing, marks: Sequence[Mark]) -> frozenset[tuple[int, int]]:
-    """Return the upper and the lower of each two classes that overlap. Most of their common pixels decide."""
+def _find_occlusions(drawing: Drawing, marks: Sequence[Mark]) -> frozenset[tuple[int, int]]:
+    """Return (upper, lower) for each pair of overlapping classes, by a majority vote of their common pixels."""
     masks = [mark.mask for mark in marks if mark.mask is not None]
     if not drawing.covered and len(masks) < 2:
         return frozenset()
@@ -90,27 +95,27 @@ def _find_covers(drawing: Drawing, marks: Sequence[Mark]) -> frozenset[tuple[int
 
 
 def hash_prompt(mark: Mark) -> str:
-    """Return a hash of what SAM 2 is given for a mark, which does not depend on its class."""
+    """Return a hash of a mark's prompt for SAM 2, which does not depend on its class."""
     return hash_of([bool(mark.object), mark.mask, mark.box, mark.points, mark.positive, mark.corrects])
 
 
-def digest_of(drawing: Drawing | None) -> str:
+def hash_drawing(drawing: Drawing | None) -> str:
     """Return a hash of a drawing."""
     if drawing is None:
         return ""
-    marks = [[m.track, m.mask, m.box, m.points, m.positive, m.stays_away] for m in drawing.marks]
-    optional = (*(m.corrects for m in drawing.marks), drawing.ignored, *drawing.covered)
-    return hash_of([marks, drawing.mask, *(each for each in optional if each is not None)])
+    marks = [[mark.track, mark.mask, mark.box, mark.points, mark.positive, mark.stays_away] for mark in drawing.marks]
+    optional = (*(mark.corrects for mark in drawing.marks), drawing.ignored, *drawing.covered)
+    return hash_of([marks, drawing.mask, *(array for array in optional if array is not None)])
 
 
 @dataclass(frozen=True)
-class Origin:
+class TrackStart:
     """A keyframe from which a track reaches a frame.
 
     Attributes:
         keyframe: where it starts.
         direction: 1 for forwards, -1 for backwards.
-        sources: the tracks of the keyframe that stand for it; none if it is absent there.
+        sources: the keyframe's tracks that match the track; none if it is absent there.
     """
 
     keyframe: Keyframe
@@ -119,7 +124,7 @@ class Origin:
 
 
 class Plan:
-    """The keyframes of a video, and how far each is followed.
+    """The keyframes of a video, and how far each is tracked in each direction.
 
     Args:
         keyframes: in any order.
@@ -127,31 +132,35 @@ class Plan:
         proposed: the classes that a trained model has proposed. Their drawings count for their own frames alone.
 
     Attributes:
-        keyframes: by their rising frames.
-        tracks: all that some keyframe shows.
-        ranks: by label; where two followed classes overlap, the one with the higher rank shows.
+        keyframes: by frame index, in ascending order.
+        tracks: all tracks that some keyframe shows.
+        ranks: by label; where two tracked classes overlap, the one with the higher rank is on top.
         passes: keyframe and direction → the frames to visit, beginning with the keyframe.
     """
 
     def __init__(self, keyframes: Sequence[Keyframe], frames: int, proposed: Iterable[int] = ()) -> None:
         self.proposed = frozenset(proposed)
-        self.keyframes = {keyframe.frame: keyframe for keyframe in sorted(keyframes, key=lambda each: each.frame)}
+        self.keyframes = {
+            keyframe.frame: keyframe for keyframe in sorted(keyframes, key=lambda keyframe: keyframe.frame)
+        }
         self.tracks = sorted({track for keyframe in keyframes for track in keyframe.present})
-        self.ranks = _rank_classes({pair for keyframe in keyframes for pair in keyframe.covers})
+        self.ranks = _rank_classes({pair for keyframe in keyframes for pair in keyframe.occlusions})
         self._anchors = {
             track: [frame for frame, keyframe in self.keyframes.items() if keyframe.sources(track) is not None]
             for track in self.tracks
         }
-        reach = {(keyframe.frame, 1): 0 for keyframe in keyframes if keyframe.hinted}
+        steps_by_start = {(keyframe.frame, 1): 0 for keyframe in keyframes if keyframe.hinted}
         for track, anchors in self._anchors.items():
             for before, after in zip([-1, *anchors], [*anchors, frames], strict=True):
-                for origin in self.origins(track, before + 1) if after - before > 1 else ():
+                if after - before <= 1:  # no frame lies between the two
+                    continue
+                for origin in self.origins(track, before + 1):
                     if origin.sources:
                         start = origin.keyframe.frame, origin.direction
-                        reach[start] = max(reach.get(start, 0), after - before - 1)
+                        steps_by_start[start] = max(steps_by_start.get(start, 0), after - before - 1)
         self.passes = {
             (frame, direction): range(frame, frame + direction * (steps + 1), direction)
-            for (frame, direction), steps in sorted(reach.items())
+            for (frame, direction), steps in sorted(steps_by_start.items())
         }
 
     @property
@@ -160,32 +169,37 @@ class Plan:
         return not self.keyframes and not self.proposed
 
     @property
-    def stated(self) -> set[int]:
-        """The classes that somebody has looked for: a drawing or the proposal speaks of them."""
-        return set(self.proposed).union(*(keyframe.stated for keyframe in self.keyframes.values()))
+    def annotated_labels(self) -> set[int]:
+        """The classes that any drawing or the proposal annotates."""
+        return set(self.proposed).union(*(keyframe.annotated_labels for keyframe in self.keyframes.values()))
 
     def is_local(self, frame: int) -> bool:
-        """Whether the drawing of a frame, if it has one, concerns neither SAM 2 nor any other frame."""
+        """Return whether a frame's drawing, if it has one, needs no SAM 2 and affects no other frame."""
         keyframe = self.keyframes.get(frame)
-        return keyframe is None or (not keyframe.hinted and keyframe.stated <= self.proposed)
+        return keyframe is None or (not keyframe.hinted and keyframe.annotated_labels <= self.proposed)
 
-    def origins(self, track: Track, frame: int) -> list[Origin]:
-        """Return the nearest keyframes on either side that know of a track; the frame itself if it is one."""
+    def origins(self, track: Track, frame: int) -> list[TrackStart]:
+        """Return the nearest keyframe on either side that annotates a track, or the frame itself if it is one."""
         anchors = self._anchors[track]
-        place = bisect_left(anchors, frame)
-        sides = [(anchors[place - 1], 1)] if place else []
-        if anchors[place : place + 1] == [frame]:
-            sides = [(frame, 1)]
+        position = bisect_left(anchors, frame)
+        starts = [(anchors[position - 1], 1)] if position else []
+        if anchors[position : position + 1] == [frame]:
+            starts = [(frame, 1)]
         elif track[0] in self.proposed:
-            sides = []
-        elif place < len(anchors) and not (place and self.keyframes[anchors[place - 1]].absent.get(track)):
-            sides.append((anchors[place], -1))
-        return [Origin(self.keyframes[at], way, self.keyframes[at].sources(track) or ()) for at, way in sides]
+            starts = []
+        elif position < len(anchors):
+            stays_absent = position > 0 and self.keyframes[anchors[position - 1]].absent.get(track)
+            if not stays_absent:
+                starts.append((anchors[position], -1))
+        return [
+            TrackStart(self.keyframes[start], direction, self.keyframes[start].sources(track) or ())
+            for start, direction in starts
+        ]
 
 
-def _rank_classes(covers: Collection[tuple[int, int]]) -> dict[int, int]:
-    """Return a rank for each class of some pairs, which is higher for the first of a pair unless they contradict."""
-    pairs = sorted((upper, lower) for upper, lower in covers if (lower, upper) not in covers)
+def _rank_classes(occlusions: Collection[tuple[int, int]]) -> dict[int, int]:
+    """Rank classes so that the upper one of each (upper, lower) pair ranks higher. Contradictory pairs are ignored."""
+    pairs = sorted((upper, lower) for upper, lower in occlusions if (lower, upper) not in occlusions)
     ranks = {label: 0 for pair in pairs for label in pair}
     for _ in range(len(ranks)):
         for upper, lower in pairs:

@@ -1,4 +1,4 @@
-"""What this distribution offers. Imports no torch."""
+"""Plugin entry point: registers the command ``annotate`` without importing torch."""
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, CommandSpec
@@ -8,6 +8,6 @@ MEDVID_PLUGIN_API = (2, 1)
 
 @hookimpl
 def medvid_commands() -> list[CommandSpec]:
-    """The command ``annotate``."""
+    """Return the command ``annotate``."""
     card = Card(summary="spread a few drawn frames over whole videos, as a data set", code_license="Apache-2.0")
     return [CommandSpec(name="annotate", module="medvid_annotate.command", card=card)]

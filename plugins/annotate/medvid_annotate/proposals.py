@@ -1,4 +1,4 @@
-"""The masks that a trained model proposes for videos that nobody has drawn on."""
+"""Pre-annotation: the masks that a trained model proposes for videos without manual annotations."""
 
 import zipfile
 from collections.abc import Iterator, Sequence
@@ -14,7 +14,7 @@ from medvid.prediction.predictor import Predictor
 from medvid.prediction.windows import Windows
 from medvid.runs.weights import weights_hash
 from medvid_annotate.review import estimate_loss
-from medvid_annotate.store import Store
+from medvid_annotate.store import VideoStore
 from medvid_annotate.tracking import read_arrays, write_arrays
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, drop_masks
@@ -28,7 +28,7 @@ class Proposal:
     """A model's masks of one video.
 
     Attributes:
-        file: it holds the mask of each frame, in the model's own class numbers, and the doubt about it.
+        file: holds each frame's mask, in the model's class indices, and its uncertainty.
         model: a hash of the model.
         labels: the label in the project of each of the model's classes; 0 leaves a class out.
     """
@@ -38,17 +38,17 @@ class Proposal:
     labels: list[int]
 
     def read(self) -> Iterator[tuple[Array, float]]:
-        """Yield the labels [H,W] of each frame, and the doubt about them.
+        """Yield each frame's label map [H,W], in the project's labels, and its uncertainty.
 
         Raises:
             DataError: the file is missing or damaged.
         """
-        table = np.array(self.labels, np.uint8)
+        label_mapping = np.array(self.labels, np.uint8)
         try:
             with zipfile.ZipFile(self.file) as archive:
                 for name in archive.namelist():
-                    classes, doubt = read_arrays(archive, name)
-                    yield table[classes], float(doubt)
+                    classes, uncertainty = read_arrays(archive, name)
+                    yield label_mapping[classes], float(uncertainty)
         except Exception as error:  # of zipfile, zlib and NumPy
             if not isinstance(error, FileNotFoundError):
                 raise_if_unavailable(error, str(self.file))
@@ -61,31 +61,35 @@ class Proposer:
     Args:
         run: the model's run, file or cross-validation.
         folder: the output folder.
-        earlier: the proposals that it holds.
+        earlier_proposals: the proposals that the folder already holds.
 
     Attributes:
         identity: a hash of the model.
         labels: the label in the folder of each of the model's classes; 0 leaves a class out.
-        notes: what the user should know.
-        quality: the estimate for the latest proposal; None if the model makes none.
-        adapted: what was done to the video of the latest proposal, see `Adaptation.summary`.
+        notes: messages for the user.
+        quality: the estimated mask quality of the latest proposal; None if the model estimates none.
+        normalisation_summary: the test-time normalisation of the latest video, see `Adaptation.summary`.
 
     Raises:
         ConfigError: the model predicts no masks, or none of the folder's classes. CheckpointError: it cannot be loaded.
     """
 
-    def __init__(self, run: Path | str, folder: AnnotatedFolder, earlier: Sequence[Proposal] = ()) -> None:
+    def __init__(self, run: Path | str, folder: AnnotatedFolder, earlier_proposals: Sequence[Proposal] = ()) -> None:
         self._predictor = Predictor.load(run)
-        if (output := masks_of(self._predictor.info.outputs)) is None:
+        output = masks_of(self._predictor.info.outputs)
+        if output is None:
             raise ConfigError(f"{run} predicts no masks. Give --model the run of a segmentation model.")
         self.quality: Quality | None = None
-        self.adapted = ""
+        self.normalisation_summary = ""
         self.identity = weights_hash(self._predictor.model)
         names = list(foreground(output.classes).values())
         if not folder.classes:
-            folder.classes, folder.added = list(names), list(names)
+            folder.classes = list(names)
+            folder.added = list(names)
             folder.save()
-        self.labels = _match_classes(names, folder, [old.labels for old in earlier if old.model == self.identity])
+        self.labels = _match_classes(
+            names, folder, [proposal.labels for proposal in earlier_proposals if proposal.model == self.identity]
+        )
         self.notes = list(self._predictor.cautions(decides=False))
         if len(names) == len(folder.classes) == 1 and not self.labels[1]:
             self.labels[1] = 1
@@ -96,16 +100,16 @@ class Proposer:
                 "give a new folder as --out."
             )
         self._predictor.leave_lineage(folder.path)
-        if extra := [name for name, label in zip(names, self.labels[1:], strict=True) if not label]:
-            self.notes.append(f"{few(extra)} of the model is no class here, and is left out")
+        if extra_classes := [name for name, label in zip(names, self.labels[1:], strict=True) if not label]:
+            self.notes.append(f"{few(extra_classes)} of the model is no class here, and is left out")
         if missing := [name for label, name in enumerate(folder.classes, 1) if label not in self.labels]:
             self.notes.append(f"the model does not know {few(missing)}, which its masks therefore lack")
 
     def is_unfamiliar(self, case: Case) -> bool:
-        """Whether a video is unlike the model's training pictures."""
+        """Return whether a video is out of the model's training distribution."""
         return bool(self._predictor.unlike(case))
 
-    def propose(self, case: Case, store: Store) -> None:
+    def propose(self, case: Case, store: VideoStore) -> None:
         """Write the masks of a video to its file of proposals, which appears once it is complete.
 
         Raises:
@@ -116,27 +120,30 @@ class Proposer:
         write_arrays(store.proposal_file, self._segment(prepared, videos.windows))
 
     def _segment(self, case: Case, windows: Windows) -> Iterator[tuple[Array, Array]]:
-        """Yield the mask of each frame, and the doubt about it."""
-        wanted = [value for value, label in enumerate(self.labels) if label]
+        """Yield each frame's mask, and its uncertainty: the expected Dice loss, averaged over the classes."""
+        class_indices = [value for value, label in enumerate(self.labels) if label]
         for block in self._predictor.masks(case, windows):
             self.quality = block.quality
-            self.adapted = block.adaptation.summary
+            self.normalisation_summary = block.adaptation.summary
             for (_, mask), maps in zip(block.masks(), block.probabilities.cpu().numpy(), strict=True):
-                losses = [estimate_loss(each) for each in (maps[wanted] if len(maps) > 1 else maps)]
+                losses = [
+                    estimate_loss(probability) for probability in (maps[class_indices] if len(maps) > 1 else maps)
+                ]
                 yield mask, np.array(np.mean(losses))
 
 
-def _match_classes(names: Sequence[str], folder: AnnotatedFolder, earlier: Sequence[Sequence[int]]) -> list[int]:
+def _match_classes(names: Sequence[str], folder: AnnotatedFolder, earlier_labels: Sequence[Sequence[int]]) -> list[int]:
     """Return the label in a folder of the background and of each class of a model; 0 for a class that it lacks.
 
-    A class keeps the label that ``earlier`` proposals of this model gave it, whatever it is called now. The others are
-    found by their name, or else by a name that they had before.
+    A class keeps the label that earlier proposals of this model gave it, whatever it is called now. The others are
+    matched by their name, or else by a name that they had before.
     """
     former = match_names(names, folder.renamed)
     by_former_name = [folder.find_label(folder.renamed[former[name]]) if name in former else 0 for name in names]
     by_name = list(folder.match_labels(names).values())
     labels = [0] * len(names)
-    for candidates in (*(old[1:] for old in earlier), by_name, by_former_name):
-        taken = set(labels)
-        labels = [label or (0 if new in taken else new) for label, new in zip(labels, candidates, strict=True)]
+    for candidates in (*(proposal_labels[1:] for proposal_labels in earlier_labels), by_name, by_former_name):
+        used_labels = set(labels)
+        free_candidates = [0 if candidate in used_labels else candidate for candidate in candidates]
+        labels = [label or candidate for label, candidate in zip(labels, free_candidates, strict=True)]
     return [0, *labels]

@@ -1,4 +1,4 @@
-"""Give the videos of a project the masks that a trained model proposes, and take them away again."""
+"""Add a trained model's proposed masks to the videos of a project, and discard them."""
 
 from contextlib import suppress
 
@@ -12,13 +12,13 @@ def list_proposals(project: Project) -> list[Proposal]:
     """Return what trained models have proposed for the videos whose records can be read."""
     proposals = []
     for video in project.videos:
-        with suppress(DataError):  # it is named when its turn comes
+        with suppress(DataError):  # the error is reported when this video is processed
             proposals.append(project.proposal(video))
     return list(filter(None, proposals))
 
 
-def wants_proposal(project: Project, video: str, proposer: Proposer) -> bool:
-    """Whether nobody has drawn on a video, or its masks are another model's proposal."""
+def needs_proposal(project: Project, video: str, proposer: Proposer) -> bool:
+    """Return whether a video has no manual annotation, or has a proposal that is missing or from another model."""
     with project.lock:
         project.adopt_edits(video)
         project.forget_changed_frames(video)
@@ -29,7 +29,7 @@ def wants_proposal(project: Project, video: str, proposer: Proposer) -> bool:
 
 
 def propose(project: Project, video: str, proposer: Proposer) -> None:
-    """Keep a trained model's masks of a video. `spread` then gives them to all frames that nobody has drawn on."""
+    """Store a trained model's masks of a video. `propagation.spread` then applies them to frames without drawings."""
     with project.reserve(video):
         proposer.propose(project.videos[video].case, project.store(video))
         proposal = {"model": proposer.identity, "labels": proposer.labels}
@@ -38,7 +38,7 @@ def propose(project: Project, video: str, proposer: Proposer) -> None:
 
 
 def discard_proposal(project: Project, video: str) -> None:
-    """Remove the proposed masks of a video, so that its drawings are followed instead."""
+    """Remove the proposed masks of a video, so that its drawings are propagated instead."""
     store = project.store(video)
     with project.lock:
         if project.proposal(video):
@@ -51,7 +51,9 @@ def _remove_model_labels(project: Project, video: str) -> None:
     store = project.store(video)
     plan = project.plan(video)
     coverage = project.find_planned_coverage(video, plan)
-    nothing = Layers.of_masks({}, store.size)
-    masks = ((frame, project.derive_mask(video, frame, plan, coverage, nothing)) for frame in store.masked())
+    empty_layers = Layers.from_masks({}, store.size)
+    masks = (
+        (frame, project.derive_mask(video, frame, plan, coverage, empty_layers)) for frame in store.list_masked_frames()
+    )
     store.update_record(unfinished=True)
     store.write_masks(masks, coverage.unknown, key="", unfinished=False, has_old_labels=False, doubts={})

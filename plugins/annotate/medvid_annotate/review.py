@@ -1,4 +1,4 @@
-"""Choose the model-labelled frames that a person should look at."""
+"""Uncertainty sampling: choose the model-labelled frames that a person should review."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,22 +16,23 @@ REASONS = {
     "proposed": "the model is unsure of the outline",
 }
 
-LEAST_DOUBT = 0.2
-_ALIKE = 0.9
-"""Neighbours with this share of a frame's doubt belong to its stretch."""
+MIN_UNCERTAINTY = 0.2
+"""Frames with a lower uncertainty are not listed for review."""
+_SIMILAR_FRACTION = 0.9
+"""Neighbours with at least this fraction of a frame's uncertainty belong to its segment."""
 
 
 @dataclass(frozen=True)
-class Doubt:
+class UncertainFrame:
     """A frame to review.
 
     Attributes:
         video: the name of its video.
-        frame: its number, from 0.
-        doubt: from 0 to 1. It ranks frames, and is no probability.
+        frame: its index, from 0.
+        doubt: its uncertainty, from 0 to 1. It ranks frames, and is not a probability.
         reason: what contributes most to it.
-        first: the first of the neighbours that it stands for.
-        last: the last of them.
+        first: the first frame of the segment that it represents.
+        last: the last frame of that segment.
     """
 
     video: str
@@ -48,8 +49,8 @@ class RankedVideo:
 
     Attributes:
         video: its name.
-        doubt: the mean over its model-labelled frames.
-        frame: the most doubtful of these.
+        doubt: the mean uncertainty of its model-labelled frames.
+        frame: the most uncertain of these.
     """
 
     video: str
@@ -59,24 +60,30 @@ class RankedVideo:
 
 @dataclass(frozen=True)
 class Review:
-    """What to look at in one video: its doubtful ``frames``, and its ``rank`` if its masks were proposed."""
+    """What to review in one video: its uncertain ``frames``, and its ``rank`` if its masks were proposed."""
 
-    frames: list[Doubt]
+    frames: list[UncertainFrame]
     rank: RankedVideo | None = None
 
     @classmethod
-    def of(cls, video: str, frames: int, doubts: Mapping[int, tuple[float, str]], is_proposed: bool) -> Review:
-        """Return the review of a video, given the doubt and its reason for each model-labelled frame."""
-        listed = list(worst_frames(video, frames, doubts))
-        if not (is_proposed and doubts):
-            return cls(listed)
-        worst = max(doubts, key=lambda frame: doubts[frame][0])
-        return cls(listed, RankedVideo(video, fmean(doubt for doubt, _ in doubts.values()), worst))
+    def from_uncertainties(
+        cls, video: str, num_frames: int, uncertainties: Mapping[int, tuple[float, str]], is_proposed: bool
+    ) -> Review:
+        """Return the review of a video, given the uncertainty and its reason for each model-labelled frame."""
+        review_frames = list(select_review_frames(video, num_frames, uncertainties))
+        if not (is_proposed and uncertainties):
+            return cls(review_frames)
+        worst = max(uncertainties, key=lambda frame: uncertainties[frame][0])
+        return cls(review_frames, RankedVideo(video, fmean(doubt for doubt, _ in uncertainties.values()), worst))
 
 
-def write_table(path: Path, kind: type[Doubt | RankedVideo], rows: Sequence[Doubt | RankedVideo]) -> Path:
+def write_table(
+    path: Path, row_type: type[UncertainFrame | RankedVideo], rows: Sequence[UncertainFrame | RankedVideo]
+) -> Path:
     """Write rows of one kind, and return the path."""
-    write_rows(path, [asdict(row) | {"doubt": round(row.doubt, 4)} for row in rows], [f.name for f in fields(kind)])
+    write_rows(
+        path, [asdict(row) | {"doubt": round(row.doubt, 4)} for row in rows], [field.name for field in fields(row_type)]
+    )
     return path
 
 
@@ -86,29 +93,34 @@ def estimate_loss(probability: Array) -> float:
     return float(1 - 2 * probability[mask].sum() / (probability.sum() + mask.sum())) if mask.any() else 1.0
 
 
-def combined(doubts: Mapping[str, float]) -> float:
-    """Return the doubt from several reasons, which count alike and as if they were independent."""
-    return 1 - math.prod(1 - min(max(doubt, 0.0), 0.95) for doubt in doubts.values())
+def combine_uncertainties(uncertainties: Mapping[str, float]) -> float:
+    """Combine several uncertainties as if they were probabilities of independent errors (noisy OR)."""
+    return 1 - math.prod(1 - min(max(doubt, 0.0), 0.95) for doubt in uncertainties.values())
 
 
-def worst_frames(video: str, frames: int, doubts: Mapping[int, tuple[float, str]]) -> Iterator[Doubt]:
-    """Yield the doubtful frames of a video, worst first, and one for each stretch.
+def select_review_frames(
+    video: str, num_frames: int, uncertainties: Mapping[int, tuple[float, str]]
+) -> Iterator[UncertainFrame]:
+    """Yield the uncertain frames of a video, worst first, with one frame for each segment.
 
-    A correction mends its neighbours too. So a frame stands for a twentieth of the video on either side, and for all
-    adjoining frames that are about as doubtful, but never for any beyond a drawn frame.
+    A correction also improves its neighbours. So a frame represents a twentieth of the video on either side, and all
+    adjoining frames that are about as uncertain, but never any beyond a drawn frame.
     """
-    free, gap = set(doubts), max(3, frames // 20)
-    for frame in sorted(doubts, key=lambda frame: (-doubts[frame][0], frame)):
-        doubt, reason = doubts[frame]
-        if doubt < LEAST_DOUBT:
+    remaining = set(uncertainties)
+    min_radius = max(3, num_frames // 20)
+    for frame in sorted(uncertainties, key=lambda frame: (-uncertainties[frame][0], frame)):
+        doubt, reason = uncertainties[frame]
+        if doubt < MIN_UNCERTAINTY:
             return
-        if frame not in free:
+        if frame not in remaining:
             continue
         ends = []
         for step in (-1, 1):
             end = frame
-            while end + step in free and (abs(end - frame) < gap or doubts[end + step][0] >= _ALIKE * doubt):
+            while end + step in remaining and (
+                abs(end - frame) < min_radius or uncertainties[end + step][0] >= _SIMILAR_FRACTION * doubt
+            ):
                 end += step
             ends.append(end)
-        free.difference_update(range(ends[0], ends[1] + 1))
-        yield Doubt(video, frame, doubt, reason, ends[0], ends[1])
+        remaining.difference_update(range(ends[0], ends[1] + 1))
+        yield UncertainFrame(video, frame, doubt, reason, ends[0], ends[1])

@@ -1,4 +1,4 @@
-"""What people drew in the user's own files: annotation files, the masks of a known layout, and a file of prompts."""
+"""Read manual annotations from the user's source files: annotation files, a data set's masks, and a file of prompts."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -18,156 +18,200 @@ from medvid_standard.annotated import AnnotatedFolder
 from medvid_standard.annotations import AnnotatedVideo, Box, Clicks, Shape
 
 Keyframes = dict[int, Callable[[], Drawing | None]]
-"""Frame → what was drawn on it, which is read only when it is needed; None if that turns out to be nothing."""
+"""Maps a frame to a function that loads its drawing on demand, or returns None if the frame turns out to have none."""
 
 
 def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str]) -> dict[str, Keyframes]:
     """Return the keyframes of each case, and add their classes to the folder's.
 
-    A folder of pictures that were saved from one of the videos is left out, unless it was a video here before.
+    A folder of images that were extracted from one of the videos is skipped, unless it was a video here before.
 
     Raises:
         DataError: a file is damaged or does not fit its video.
     """
-    found: dict[str, Keyframes] = {case.case_id: {} for case in index.cases}
-    if (videos := folder.read_annotations(skipped)) is not None:
-        found = {name: {} for name in (*(each["case_id"] for each in folder.videos.values()), *skipped)}
+    keyframes: dict[str, Keyframes] = {case.case_id: {} for case in index.cases}
+    videos = folder.read_annotations(skipped)
+    if videos is not None:
+        keyframes = {name: {} for name in (*(entry["case_id"] for entry in folder.videos.values()), *skipped)}
     for video in videos or ():
-        labels = _labels(folder, video.drawing.classes)
-        found[video.case.case_id] = _annotated(video, labels)
-    if (output := masks_of(index.outputs)) is not None:
+        labels = _register_classes(folder, video.drawing.classes)
+        keyframes[video.case.case_id] = _list_annotated_keyframes(video, labels)
+    output = masks_of(index.outputs)
+    if output is not None:
         names = foreground(output.classes)
-        labels, table = _labels(folder, list(names.values())), np.arange(256, dtype=np.uint8)
-        table[list(names)] = [labels[name] for name in names.values()]
+        labels = _register_classes(folder, list(names.values()))
+        label_mapping = np.arange(256, dtype=np.uint8)
+        label_mapping[list(names)] = [labels[name] for name in names.values()]
         for case in (case.drop_model_labels() for case in index.cases if "mask" in case.streams):
             frames = range(case.frames) if case.labelled is None else case.labelled
-            found[case.case_id] = {frame: partial(_stored, case, frame, table) for frame in frames}
-    for name, prompts in folder.read_prompts([case for case in index.cases if case.case_id in found]).items():
+            keyframes[case.case_id] = {
+                frame: partial(_load_mask_drawing, case, frame, label_mapping) for frame in frames
+            }
+    for name, prompts in folder.read_prompts([case for case in index.cases if case.case_id in keyframes]).items():
         folder.named |= {folder.classes[prompt.label - 1] for prompt in prompts}
         for frame in {prompt.frame for prompt in prompts}:
-            here = [prompt for prompt in prompts if prompt.frame == frame]
-            found[name][frame] = partial(_prompted, here, len(folder.classes), found[name].get(frame))
-    return found
+            frame_prompts = [prompt for prompt in prompts if prompt.frame == frame]
+            keyframes[name][frame] = partial(
+                _load_prompt_drawing, frame_prompts, len(folder.classes), keyframes[name].get(frame)
+            )
+    return keyframes
 
 
-def _labels(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str, int]:
-    """Return the value of each class in the folder's masks. New classes come last."""
+def _register_classes(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str, int]:
+    """Add missing classes to the end of the folder's list, and return the label of each name."""
     spellings = {name: folder.classes[label - 1] for name, label in folder.match_labels(names).items() if label}
-    own = {name: spellings[name] for name in spellings if name not in folder.classes and spellings[name] not in names}
-    folder.classes += [name for name in names if name not in (*own, *folder.classes)]
-    folder.named |= {own.get(name, name) for name in names}
+    aliases = {
+        name: spellings[name] for name in spellings if name not in folder.classes and spellings[name] not in names
+    }
+    folder.classes += [name for name in names if name not in (*aliases, *folder.classes)]
+    folder.named |= {aliases.get(name, name) for name in names}
     if len(folder.classes) >= UNLABELLED:
         raise DataError(f"Masks hold {UNLABELLED - 1} classes at most. Choose some with dataset.classes=[…].")
-    return {name: folder.classes.index(own.get(name, name)) + 1 for name in names}
+    return {name: folder.classes.index(aliases.get(name, name)) + 1 for name in names}
 
 
-def _stored(case: Case, frame: int, table: np.ndarray[Any, Any]) -> Drawing | None:
-    mask = table[read_masks(case.streams["mask"], [frame], image_size(case.streams["video"]))[0]]
+def _load_mask_drawing(case: Case, frame: int, label_mapping: np.ndarray[Any, Any]) -> Drawing | None:
+    mask = label_mapping[read_masks(case.streams["mask"], [frame], image_size(case.streams["video"]))[0]]
     return None if (mask == UNLABELLED).all() else Drawing(mask=mask)
 
 
-def _prompted(prompts: Sequence[Any], classes: int, other: Callable[[], Drawing | None] | None) -> Drawing:
-    """Return the prompts of one frame, for the objects that are not drawn there otherwise.
+def _load_prompt_drawing(
+    prompts: Sequence[Any], num_classes: int, load_existing: Callable[[], Drawing | None] | None
+) -> Drawing:
+    """Return a frame's existing drawing, extended by the prompts for the objects that it lacks.
 
     The frame counts as drawn if they have a mask for every class.
     """
     marks = tuple(
-        Mark(each.label, box=each.box, points=each.points, positive=each.positive)
-        if each.mask is None
-        else Mark(each.label, mask=each.mask)
-        for each in prompts
+        Mark(prompt.label, box=prompt.box, points=prompt.points, positive=prompt.positive)
+        if prompt.mask is None
+        else Mark(prompt.label, mask=prompt.mask)
+        for prompt in prompts
     )
     masks = [(mark.label, mark.mask) for mark in marks if mark.mask is not None]
-    whole = None
-    if len(masks) == classes:
-        whole = np.zeros(masks[0][1].shape, np.uint8)
+    label_map = None
+    if len(masks) == num_classes:
+        label_map = np.zeros(masks[0][1].shape, np.uint8)
         for label, mask in masks:
-            whole[mask] = label
-    if (drawn := other() if other else None) is None:
-        return Drawing(marks, whole)
-    both = drawn.over(Drawing(marks, whole))
-    known, hinted = both.all_marks(), {mark.label for mark in both.marks if mark.is_hint}
-    apart = (mark for mark in marks if mark.is_hint and mark.label not in hinted and not mark.repeats(known))
-    return Drawing((*both.marks, *apart), both.mask)
+            label_map[mask] = label
+    existing = load_existing() if load_existing else None
+    if existing is None:
+        return Drawing(marks, label_map)
+    merged = existing.merge_over(Drawing(marks, label_map))
+    merged_marks = merged.all_marks()
+    prompted_labels = {mark.label for mark in merged.marks if mark.is_prompt}
+    new_objects = (
+        mark
+        for mark in marks
+        if mark.is_prompt and mark.label not in prompted_labels and not mark.is_redundant_with(merged_marks)
+    )
+    return Drawing((*merged.marks, *new_objects), merged.mask)
 
 
-def _annotated(video: AnnotatedVideo, labels: Mapping[str, int]) -> Keyframes:
-    """Return the frames on which a person drew, or ended a track; not those that the tool or a model filled in."""
+def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) -> Keyframes:
+    """Return the frames on which a person drew or ended a track; not those that the tool or a model filled in."""
     frames = video.drawing.frames
     tracks = sorted({(shape.label, shape.track) for shapes in frames.values() for shape in shapes if shape.track})
-    objects = {track: number for number, track in enumerate(tracks, 1)}
+    instance_ids = {track: number for number, track in enumerate(tracks, 1)}
     ended: dict[int, list[Mark]] = {}
     for frame, shapes in frames.items():
-        later = {(shape.label, shape.track) for shape in frames.get(frame + 1, ())}
+        next_tracks = {(shape.label, shape.track) for shape in frames.get(frame + 1, ())}
         for shape in shapes:
             track = shape.label, shape.track
-            # only a tool that fills in every frame tells by a gap that the object has gone
-            if shape.origin == "interpolated" and track in objects and track not in later and shape.label in labels:
-                ended.setdefault(frame + 1, []).append(Mark(labels[shape.label], objects[track], stays_away=True))
+            # a gap means that the object has gone only if the tool interpolates every frame
+            if (
+                shape.origin == "interpolated"
+                and track in instance_ids
+                and track not in next_tracks
+                and shape.label in labels
+            ):
+                ended.setdefault(frame + 1, []).append(Mark(labels[shape.label], instance_ids[track], stays_away=True))
     shown = video.drawing.shown
-    ended = {f: marks for f, marks in ended.items() if f < video.case.frames and (shown is None or f in shown)}
+    ended = {
+        frame: marks
+        for frame, marks in ended.items()
+        if frame < video.case.frames and (shown is None or frame in shown)
+    }
 
     def load(frame: int) -> Drawing | None:
-        def marked(shape: Shape) -> Mark:
-            return _mark(shape, labels[shape.label], objects.get((shape.label, shape.track), 0), video.size)
+        def to_mark(shape: Shape) -> Mark:
+            return _convert_shape(
+                shape, labels[shape.label], instance_ids.get((shape.label, shape.track), 0), video.size
+            )
 
         shapes = [shape for shape in frames.get(frame, ()) if shape.label in labels]
         try:
-            own = _joined([marked(shape) for shape in shapes if shape.origin == "drawn"])
-            marks = [mark for mark in own if not mark.repeats(own)]
+            manual_marks = _attach_clicks_to_boxes([to_mark(shape) for shape in shapes if shape.origin == "drawn"])
+            marks = [mark for mark in manual_marks if not mark.is_redundant_with(manual_marks)]
             # an outline without a track stands for its whole class, and would end the objects that pass this frame
             untracked = {mark.label for mark in marks if mark.mask is not None and not mark.object}
-            passing = _joined([marked(s) for s in shapes if s.origin == "interpolated" and not s.is_outline])
-            marks += [mark for mark in passing if mark.label in untracked and not mark.repeats(own)]
+            interpolated_marks = _attach_clicks_to_boxes(
+                [to_mark(s) for s in shapes if s.origin == "interpolated" and not s.is_outline]
+            )
+            marks += [
+                mark
+                for mark in interpolated_marks
+                if mark.label in untracked and not mark.is_redundant_with(manual_marks)
+            ]
             is_complete = (
                 frame in frames
-                and not any(mark.is_hint for mark in marks)
-                and all(not s.is_outline and marked(s).repeats(own) for s in shapes if s.origin != "drawn")
+                and not any(mark.is_prompt for mark in marks)
+                and all(
+                    not s.is_outline and to_mark(s).is_redundant_with(manual_marks)
+                    for s in shapes
+                    if s.origin != "drawn"
+                )
             )
             mask = None
             if is_complete:
                 mask = video.drawing.mask(frame, video.size, ("background", *labels))
-                values = np.full(256, UNLABELLED, np.uint8)
-                values[: len(labels) + 1] = 0, *labels.values()
-                mask = values[mask]
+                label_mapping = np.full(256, UNLABELLED, np.uint8)
+                label_mapping[: len(labels) + 1] = 0, *labels.values()
+                mask = label_mapping[mask]
         except DataError as error:
             raise DataError(f"{video.drawing.file}, frame {frame}: {error}") from error
         marks += ended.get(frame, ())
         return Drawing(tuple(marks), mask) if marks or mask is not None else None
 
-    drawn = {
+    drawn_frames = {
         frame
         for frame, shapes in frames.items()
         if (any(shape.origin == "drawn" for shape in shapes) if shapes else frame not in video.drawing.empty_by_model)
     }
-    return {frame: partial(load, frame) for frame in sorted({*drawn, *ended})}
+    return {frame: partial(load, frame) for frame in sorted({*drawn_frames, *ended})}
 
 
-def _mark(shape: Shape, label: int, number: int, size: Size) -> Mark:
-    def centred(x: float, y: float) -> Point:
+def _convert_shape(shape: Shape, label: int, instance_id: int, size: Size) -> Mark:
+    """Convert an annotation tool's shape, whose origin is the first pixel's corner, to a `Mark`."""
+
+    def to_pixel_centre(x: float, y: float) -> Point:
         return min(max(x - 0.5, 0.0), size[1] - 1.0), min(max(y - 0.5, 0.0), size[0] - 1.0)
 
     geometry = shape.geometry
     if isinstance(geometry, Box):
         box = geometry.upright()
-        return Mark(label, number, box=(*centred(box.left, box.top), *centred(box.right, box.bottom)))
+        return Mark(
+            label, instance_id, box=(*to_pixel_centre(box.left, box.top), *to_pixel_centre(box.right, box.bottom))
+        )
     if isinstance(geometry, Clicks):
-        points = tuple(centred(*point) for point in (*geometry.inside, *geometry.outside))
-        return Mark(label, number, points=points, positive=tuple(n < len(geometry.inside) for n in range(len(points))))
-    return Mark(label, number, mask=geometry.pixels(size))
+        points = tuple(to_pixel_centre(*point) for point in (*geometry.inside, *geometry.outside))
+        positive = tuple(index < len(geometry.inside) for index in range(len(points)))
+        return Mark(label, instance_id, points=points, positive=positive)
+    return Mark(label, instance_id, mask=geometry.pixels(size))
 
 
-def _joined(marks: Sequence[Mark]) -> list[Mark]:
+def _attach_clicks_to_boxes(marks: Sequence[Mark]) -> list[Mark]:
     """Add clicks to the box that they belong to: that of their object, or else one of their class around them."""
-    found = [mark for mark in marks if not mark.points]
+    joined = [mark for mark in marks if not mark.points]
     for clicks in (mark for mark in marks if mark.points):
-        (x, y), is_outside = clicks.points[0], not any(clicks.positive)
-        for place, mark in enumerate(found):
-            around = mark.box is not None and mark.box[0] <= x <= mark.box[2] and mark.box[1] <= y <= mark.box[3]
-            if mark.is_hint and mark.track == clicks.track and (mark.object or around or is_outside):
-                both = {"points": mark.points + clicks.points, "positive": mark.positive + clicks.positive}
-                found[place] = replace(mark, **both)  # type: ignore[arg-type]
+        x, y = clicks.points[0]
+        is_outside = not any(clicks.positive)
+        for index, mark in enumerate(joined):
+            is_in_box = mark.box is not None and mark.box[0] <= x <= mark.box[2] and mark.box[1] <= y <= mark.box[3]
+            if mark.is_prompt and mark.track == clicks.track and (mark.object or is_in_box or is_outside):
+                merged_clicks = {"points": mark.points + clicks.points, "positive": mark.positive + clicks.positive}
+                joined[index] = replace(mark, **merged_clicks)  # type: ignore[arg-type]
                 break
         else:
-            found.append(clicks)
-    return found
+            joined.append(clicks)
+    return joined

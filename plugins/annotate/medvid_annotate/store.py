@@ -1,4 +1,4 @@
-"""The files of one video in the output folder: masks, drawings, and the record of both. Each is replaced atomically."""
+"""The files of one video in the output folder: masks, drawings, and a record of both. All are written atomically."""
 
 import base64
 import io
@@ -24,24 +24,24 @@ from medvid_core.io.files import atomic_write
 from medvid_core.io.json import parse_json, read_json, write_json
 from medvid_standard.annotated import AnnotatedFolder
 
-_STAMP = "medvid-annotate"
-"""Under this key, a PNG file holds the checksum of the mask that we wrote: if its pixels differ, someone edited it."""
-_PLACE = "medvid-frame"
-"""Under this one, it holds its frame: a file that someone copied from another frame is a correction too."""
-_PREDICTED = "medvid-predicted"
-"""Under this one, it holds the model's whole mask of each class, unless its pixels show just those."""
+_CHECKSUM_KEY = "medvid-annotate"
+"""PNG text key for the checksum of the mask as it was written. If the pixels differ, someone edited the file."""
+_FRAME_KEY = "medvid-frame"
+"""PNG text key for the frame index. A file that someone copied from another frame also counts as an edit."""
+_PREDICTED_KEY = "medvid-predicted"
+"""PNG text key for the predicted layers. It is omitted if the pixels already equal the prediction."""
 _COLOURS = np.concatenate([palette(UNLABELLED), np.array([[128, 128, 128]], np.uint8)])
 _WHITE = 0xFFFFFF
 
 
-class Record(msgspec.Struct):
-    """What is known about the masks of a video. `AnnotatedFolder.record_file` explains the first six fields.
+class MaskRecord(msgspec.Struct):
+    """The stored state of a video's masks. `AnnotatedFolder.record_file` explains the first six fields.
 
     Attributes:
-        key_before_edits: the ``key`` from before edits emptied it. It holds again if they are all taken back.
+        key_before_edits: the ``key`` from before edits cleared it. It is valid again if they are all undone.
         has_old_labels: whether its masks may still have the labels from before a class was deleted.
         checksums: by frame, those of the masks as they were written here.
-        doubts: by frame, the doubt about the model's masks from 0 to 1, a space, and the main reason.
+        doubts: by frame, the uncertainty of the predicted masks from 0 to 1, a space, and the main reason.
         proposal: the ``model`` and the ``labels`` of a `Proposal`; None if no trained model has proposed masks.
     """
 
@@ -60,8 +60,8 @@ class Record(msgspec.Struct):
 
 
 @dataclass(frozen=True)
-class Store:
-    """The files of one video.
+class VideoStore:
+    """Reads and writes the masks, drawings and record of one video.
 
     Attributes:
         folder: the output folder.
@@ -75,7 +75,7 @@ class Store:
 
     @property
     def work(self) -> Path:
-        """The folder of what SAM 2 has computed. It may be deleted."""
+        """The cache folder for the tracking results of SAM 2. It may be deleted."""
         return self.folder.path / "work" / self.name
 
     @property
@@ -85,18 +85,18 @@ class Store:
 
     @property
     def record_file(self) -> Path:
-        """The file of its `Record`, which also says from which files and by which model the masks were made."""
+        """The file of its `MaskRecord`, which also records the source files and the model of the masks."""
         return self.folder.record_file(self.name)
 
-    def record(self) -> Record:
+    def record(self) -> MaskRecord:
         """Return the record, which is blank if there are no masks yet. DataError: it is damaged."""
         try:
-            return msgspec.convert(read_json(self.record_file), Record, str_keys=True)
+            return msgspec.convert(read_json(self.record_file), MaskRecord, str_keys=True)
         except msgspec.ValidationError as error:
             raise DataError(f"{self.record_file} is damaged: {error}. Remove it to go on without it.") from error
 
     def update_record(self, **entries: Any) -> None:
-        """Replace some entries of the record. A new ``key`` ends the ``key_before_edits``, unless that is given too."""
+        """Update entries of the record. A new ``key`` clears ``key_before_edits``, unless that is given too."""
         if "key" in entries:
             entries.setdefault("key_before_edits", "")
         self.record_file.parent.mkdir(parents=True, exist_ok=True)
@@ -108,92 +108,105 @@ class Store:
             self.update_record(key="", proposal=None)
         self.proposal_file.unlink(missing_ok=True)
 
-    def masked(self) -> list[int]:
+    def list_masked_frames(self) -> list[int]:
         """Return the frames that have a file with a mask."""
-        return _frames(self.folder.mask_file(self.name, 0).parent, "png")
+        return _list_frames(self.folder.mask_file(self.name, 0).parent, "png")
 
-    def read_mask(self, frame: int, classes: int = 0) -> tuple[Array, str] | None:
-        """Return the classes [H,W] in the file of a frame, and the checksum that we left in it; None: there is none.
+    def read_mask(self, frame: int, num_classes: int = 0) -> tuple[Array, str] | None:
+        """Return the label map [H,W] in a frame's file, and the checksum stored in it; None if there is no file.
 
-        Image editors reorder palettes or drop them, so colours count. ``classes`` is their number, if the file was
-        written with another than the folder has.
+        Image editors reorder palettes or drop them, so labels are recovered from the colours. Give ``num_classes`` if
+        the file was written with another number of classes than the folder has now.
 
         Raises:
             DataError: it is damaged, has another size, or has a colour of no class.
         """
-        path, classes = self.folder.mask_file(self.name, frame), classes or len(self.folder.classes)
-        where, height, width = f"{path}, the mask of frame {frame},", *self.size
+        path = self.folder.mask_file(self.name, frame)
+        num_classes = num_classes or len(self.folder.classes)
+        location = f"{path}, the mask of frame {frame},"
+        height, width = self.size
         try:
             with Image.open(io.BytesIO(path.read_bytes())) as image:
                 if image.size != (width, height):
-                    raise DataError(f"{where} has {image.width} x {image.height} pixels, not {width} x {height}.")
-                stamp = str(image.info.get(_STAMP, "")) if image.info.get(_PLACE, str(frame)) == str(frame) else ""
-                if image.mode == "P" and checksum(mask := np.asarray(image)) == stamp:
-                    return mask, stamp
+                    raise DataError(f"{location} has {image.width} x {image.height} pixels, not {width} x {height}.")
+                is_same_frame = image.info.get(_FRAME_KEY, str(frame)) == str(frame)
+                stored_checksum = str(image.info.get(_CHECKSUM_KEY, "")) if is_same_frame else ""
+                if image.mode == "P" and compute_checksum(mask := np.asarray(image)) == stored_checksum:
+                    return mask, stored_checksum
                 rgba = np.asarray(image.convert("RGBA")).astype(np.uint32)
         except FileNotFoundError:
             return None
         except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
-            raise_if_unavailable(error, where)
-            raise DataError(f"{where} cannot be read ({error}). Save it again, or delete it.") from error
-        known = {0x010101 * label: label for label in range(classes + 1)}  # grey class numbers
-        known |= {int(_packed(_COLOURS[label].astype(np.uint32))): label for label in (*range(classes + 1), UNLABELLED)}
-        if classes == 1:
-            known[_WHITE] = 1
-        colours, places = np.unique(np.where(rgba[..., 3] > 0, _packed(rgba), 0), return_inverse=True)
-        if strange := [colour for colour in colours.tolist() if colour not in known]:
+            raise_if_unavailable(error, location)
+            raise DataError(f"{location} cannot be read ({error}). Save it again, or delete it.") from error
+        label_by_colour = {0x010101 * label: label for label in range(num_classes + 1)}  # grey class numbers
+        for label in (*range(num_classes + 1), UNLABELLED):
+            label_by_colour[int(_pack_rgb(_COLOURS[label].astype(np.uint32)))] = label
+        if num_classes == 1:
+            label_by_colour[_WHITE] = 1
+        colours, colour_indices = np.unique(np.where(rgba[..., 3] > 0, _pack_rgb(rgba), 0), return_inverse=True)
+        if unknown_colours := [colour for colour in colours.tolist() if colour not in label_by_colour]:
             raise DataError(
-                f"{where} has the colour #{strange[0]:06x}, which belongs to no class. Paint with the colours of the "
-                "other masks and a hard pencil, or delete the file."
+                f"{location} has the colour #{unknown_colours[0]:06x}, which belongs to no class. Paint with the "
+                "colours of the other masks and a hard pencil, or delete the file."
             )
-        return np.array([known[colour] for colour in colours.tolist()], np.uint8)[places].reshape(self.size), stamp
+        colour_labels = np.array([label_by_colour[colour] for colour in colours.tolist()], np.uint8)
+        return colour_labels[colour_indices].reshape(self.size), stored_checksum
 
-    def read_predicted(self, frame: int, record: Record, outlined: Collection[int] = (), classes: int = 0) -> Layers:
-        """Return the model's masks of a frame, each whole. They speak of no class if there are none.
+    def read_predicted(
+        self, frame: int, record: MaskRecord, outlined: Collection[int] = (), num_classes: int = 0
+    ) -> Layers:
+        """Return a frame's predicted layers. If there is no prediction, they have no labels.
 
         Args:
-            frame: its number.
-            record: that of the video.
+            frame: its index.
+            record: the video's record.
             outlined: the classes that are drawn on the frame.
-            classes: as in `read_mask`, whose errors it raises.
+            num_classes: as in `read_mask`, whose errors it raises.
         """
-        nothing = Layers.of_masks({}, self.size)
-        found = None if record.has_old_labels else self.read_mask(frame, classes)
-        if found is None:
-            return nothing
+        empty_layers = Layers.from_masks({}, self.size)
+        stored = None if record.has_old_labels else self.read_mask(frame, num_classes)
+        if stored is None:
+            return empty_layers
         path = self.folder.mask_file(self.name, frame)
-        labels = set(range(1, (classes or len(self.folder.classes)) + 1))
+        labels = set(range(1, (num_classes or len(self.folder.classes)) + 1))
         try:
             with Image.open(path) as image:
-                text = image.info.get(_PREDICTED) if image.info.get(_PLACE) == str(frame) else None
+                text = image.info.get(_PREDICTED_KEY) if image.info.get(_FRAME_KEY) == str(frame) else None
             if text is not None:
                 content = parse_json(text.encode())
-                stack = [np.asarray(_decoded(layer), np.uint8).reshape(self.size) for layer in content["stack"]]
+                stack = [np.asarray(_decode_mask(layer), np.uint8).reshape(self.size) for layer in content["stack"]]
                 return Layers(frozenset(content["labels"]), (stack[0], *stack[1:])).select(labels)
         except FileNotFoundError:
-            return nothing
+            return empty_layers
         except (OSError, ValueError, KeyError, TypeError, IndexError, Image.DecompressionBombError) as error:
             raise_if_unavailable(error, str(path))
             raise DataError(f"{path}, the mask of frame {frame}, is damaged. Delete it.") from error
-        if frame not in record.model_labelled or checksum(found[0]) not in (found[1], record.checksums.get(frame)):
-            return nothing
-        return Layers.of(labels, [found[0]]).select(labels.difference(record.unknown, outlined))
+        label_map, stored_checksum = stored
+        if frame not in record.model_labelled:
+            return empty_layers
+        if compute_checksum(label_map) not in (stored_checksum, record.checksums.get(frame)):  # edited by hand
+            return empty_layers
+        return Layers.from_stack(labels, [label_map]).select(labels.difference(record.unknown, outlined))
 
     def write_mask(self, frame: int, mask: FrameMask) -> str:
-        """Write the picture of a frame together with the model's masks, and return the checksum of the picture."""
+        """Write a frame's label map as a PNG file, with the predicted layers in its text. Return the map's checksum."""
         path = self.folder.mask_file(self.name, frame)
         info = PngImagePlugin.PngInfo()
-        info.add_text(_STAMP, checksum(mask.picture))
-        info.add_text(_PLACE, str(frame))
+        info.add_text(_CHECKSUM_KEY, compute_checksum(mask.label_map))
+        info.add_text(_FRAME_KEY, str(frame))
         if not mask.is_plain:
-            predicted = {"labels": sorted(mask.predicted.labels), "stack": list(map(_encoded, mask.predicted.stack))}
-            info.add_text(_PREDICTED, json.dumps(predicted))
-        image = Image.fromarray(mask.picture)
+            predicted = {
+                "labels": sorted(mask.predicted.labels),
+                "stack": list(map(_encode_mask, mask.predicted.stack)),
+            }
+            info.add_text(_PREDICTED_KEY, json.dumps(predicted))
+        image = Image.fromarray(mask.label_map)
         image.putpalette(_COLOURS.tobytes())
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic_write(path) as temporary:
             image.save(temporary, "PNG", pnginfo=info)
-        return checksum(mask.picture)
+        return compute_checksum(mask.label_map)
 
     def write_masks(self, masks: Iterable[tuple[int, FrameMask]], unknown: Collection[int], **entries: Any) -> None:
         """Replace the masks of some frames, and then record them, the video's ``unknown`` classes and other entries.
@@ -222,20 +235,24 @@ class Store:
             **entries,
         )
 
-    def edited(self, frame: int, checksums: dict[int, str]) -> Array | None:
+    def read_edited_mask(self, frame: int, checksums: dict[int, str]) -> Array | None:
         """Return the mask of a frame if someone else has changed or added its file. Errors: as in `read_mask`."""
-        found = self.read_mask(frame)
-        return None if found is None or checksum(found[0]) in (found[1], checksums.get(frame)) else found[0]
+        stored = self.read_mask(frame)
+        if stored is None:
+            return None
+        label_map, stored_checksum = stored
+        is_unchanged = compute_checksum(label_map) in (stored_checksum, checksums.get(frame))
+        return None if is_unchanged else label_map
 
     def drawn(self) -> list[int]:
-        """Return the frames whose drawings are kept here."""
-        return _frames(self._drawing_file(0).parent, "json")
+        """Return the frames that have a stored drawing."""
+        return _list_frames(self._drawing_file(0).parent, "json")
 
     def _drawing_file(self, frame: int) -> Path:
         return self.folder.path / "drawn" / self.name / f"{frame:06d}.json"
 
     def read_drawing(self, frame: int) -> tuple[Drawing, str] | None:
-        """Return the drawing of a frame, and the hash of what the user's files had there at the time; None for none.
+        """Return a frame's drawing, and the hash of the source annotation that it was drawn over; None if it has none.
 
         Raises:
             DataError: it is damaged, or does not fit the frame.
@@ -243,9 +260,10 @@ class Store:
         path = self._drawing_file(frame)
         try:
             content = parse_json(path.read_bytes())
-            marks, ignored = tuple(map(_mark, content["marks"])), _decoded(content.get("ignored"))
-            covered = tuple(np.asarray(_decoded(layer), np.uint8) for layer in content.get("covered", ()))
-            drawing = Drawing(marks, _decoded(content["mask"]), None if ignored is None else ignored > 0, covered)
+            marks = tuple(map(_parse_mark, content["marks"]))
+            ignored = _decode_mask(content.get("ignored"))
+            covered = tuple(np.asarray(_decode_mask(layer), np.uint8) for layer in content.get("covered", ()))
+            drawing = Drawing(marks, _decode_mask(content["mask"]), None if ignored is None else ignored > 0, covered)
             drawing.check(self.size, len(self.folder.classes), f"{path}, frame {frame}")
             return drawing, str(content["over"])
         except FileNotFoundError:
@@ -254,47 +272,53 @@ class Store:
             raise_if_unavailable(error, str(path))
             raise DataError(f"{path}, the drawing of frame {frame}, is damaged. Restore it, or delete it.") from error
 
-    def write_drawing(self, frame: int, drawing: Drawing | None, over: str = "") -> None:
-        """Keep the drawing of a frame; None removes it."""
+    def write_drawing(self, frame: int, drawing: Drawing | None, source_digest: str = "") -> None:
+        """Store the drawing of a frame; None removes it."""
         path = self._drawing_file(frame)
         if drawing is None:
             return path.unlink(missing_ok=True)
-        marks = [asdict(m) | {"mask": _encoded(m.mask), "corrects": _encoded(m.corrects)} for m in drawing.marks]
+        marks = [
+            asdict(mark) | {"mask": _encode_mask(mark.mask), "corrects": _encode_mask(mark.corrects)}
+            for mark in drawing.marks
+        ]
         path.parent.mkdir(parents=True, exist_ok=True)
-        masks = {"mask": _encoded(drawing.mask), "ignored": _encoded(drawing.ignored)}
+        masks = {"mask": _encode_mask(drawing.mask), "ignored": _encode_mask(drawing.ignored)}
         return write_json(
-            path, {"marks": marks, **masks, "covered": list(map(_encoded, drawing.covered)), "over": over}
+            path, {"marks": marks, **masks, "covered": list(map(_encode_mask, drawing.covered)), "over": source_digest}
         )
 
 
-def checksum(mask: Array) -> str:
+def compute_checksum(mask: Array) -> str:
     """Return a checksum of the pixels."""
     return f"{zlib.crc32(mask.tobytes()):08x}"
 
 
-def _packed(colours: Array) -> Array:
+def _pack_rgb(colours: Array) -> Array:
     packed: Array = colours[..., 0] << 16 | colours[..., 1] << 8 | colours[..., 2]
     return packed
 
 
-def _frames(folder: Path, ending: str) -> list[int]:
-    names: Iterator[str] = (path.stem for path in folder.glob(f"*.{ending}"))
+def _list_frames(folder: Path, extension: str) -> list[int]:
+    names: Iterator[str] = (path.stem for path in folder.glob(f"*.{extension}"))
     return sorted(int(name) for name in names if name.isdecimal() and name == f"{int(name):06d}")
 
 
-def _encoded(mask: Array | None) -> str | None:
+def _encode_mask(mask: Array | None) -> str | None:
     if mask is None:
         return None
-    Image.fromarray(mask.astype(np.uint8)).save(file := io.BytesIO(), "PNG")
+    file = io.BytesIO()
+    Image.fromarray(mask.astype(np.uint8)).save(file, "PNG")
     return base64.b64encode(file.getvalue()).decode()
 
 
-def _decoded(text: str | None) -> Array | None:
+def _decode_mask(text: str | None) -> Array | None:
     return None if text is None else np.asarray(Image.open(io.BytesIO(base64.b64decode(text)), formats=["PNG"]))
 
 
-def _mark(content: dict[str, Any]) -> Mark:
-    mask, box, corrects = _decoded(content["mask"]), content["box"], _decoded(content.get("corrects"))
+def _parse_mark(content: dict[str, Any]) -> Mark:
+    mask = _decode_mask(content["mask"])
+    box = content["box"]
+    corrects = _decode_mask(content.get("corrects"))
     return Mark(
         int(content["label"]),
         int(content["object"]),

@@ -21,8 +21,8 @@ from medvid_annotate.model import Tracker
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.project import Project
-from medvid_annotate.review import worst_frames
-from medvid_annotate.store import Store
+from medvid_annotate.review import select_review_frames
+from medvid_annotate.store import VideoStore
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import ConfigError, DataError
 
@@ -133,9 +133,11 @@ def test_a_stop_at_any_moment_changes_no_result(data, stand_in, tmp_path, monkey
     project = Project(data, tmp_path / "out", settings=SETTINGS)
     stand_in.seen.clear()
     assert not propagation.spread(project, "a", cancelled=lambda: len(stand_in.seen) > 7)
-    write = Store.write_mask
+    write = VideoStore.write_mask
     with monkeypatch.context() as patch:
-        patch.setattr(Store, "write_mask", lambda self, frame, mask: write(self, frame, mask) if frame < 6 else 1 / 0)
+        patch.setattr(
+            VideoStore, "write_mask", lambda self, frame, mask: write(self, frame, mask) if frame < 6 else 1 / 0
+        )
         with pytest.raises(ZeroDivisionError):
             propagation.spread(project, "a")
     with pytest.raises(DataError, match="not finished"):
@@ -151,7 +153,7 @@ def test_clicks_boxes_and_absence(tmp_path, stand_in):
     project = Project(tmp_path / "videos")
     label = add_class(project, "cyst")
     clicks = Drawing((Mark(label, 1, points=((6, 4),), positive=(True,)), Mark(label, 2, box=(22, 12, 27, 17))))
-    assert np.array_equal(sum(propagation.preview(project, "a", 2, mark) for mark in clicks.marks), truth(2) == 1)
+    assert np.array_equal(sum(propagation.preview_mask(project, "a", 2, mark) for mark in clicks.marks), truth(2) == 1)
     project.draw("a", 2, clicks)
     project.draw("a", 9, Drawing(mask=np.zeros(SIZE, np.uint8)))
     assert propagation.spread(project, "a")
@@ -363,14 +365,14 @@ def test_frames_are_read_in_rising_blocks_on_the_way_back(data, monkeypatch):
     reads, read = [], tracking.read_images
     monkeypatch.setattr(tracking, "_BLOCK_BYTES", 5 * 3 * SIZE[0] * SIZE[1])
     monkeypatch.setattr(tracking, "read_images", lambda source, frames: reads.append(frames) or read(source, frames))
-    frames = tracking.Frames(Project(data, settings=SETTINGS).videos["a"].case, SIZE, range(11, -1, -1))
+    frames = tracking.BufferedFrameReader(Project(data, settings=SETTINGS).videos["a"].case, SIZE, range(11, -1, -1))
     assert all(np.array_equal(frames(n)[..., 0] > 0, truth(n) > 0) for n in range(11, -1, -1))
     assert reads == [[7, 8, 9, 10, 11], [2, 3, 4, 5, 6], [0, 1]]
 
 
 def test_the_review_list_has_one_frame_for_each_stretch():
     doubts = dict.fromkeys(range(100), (0.1, "")) | dict.fromkeys(range(10, 40), (0.8, "")) | {20: (0.85, "")}
-    found = worst_frames("a", 100, doubts | {70: (0.5, ""), 72: (0.4, "")})
+    found = select_review_frames("a", 100, doubts | {70: (0.5, ""), 72: (0.4, "")})
     assert [(each.frame, each.first, each.last) for each in found] == [(20, 10, 39), (70, 65, 75)]
 
 

@@ -15,7 +15,7 @@ from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs
 from medvid_annotate.project import Project
-from medvid_annotate.store import Store
+from medvid_annotate.store import VideoStore
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows
@@ -282,7 +282,7 @@ def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
     project.draw("a", 0, Drawing(mask=paint(left=1, right=2)))
     propagation.spread(project, "a")
     with monkeypatch.context() as patch:
-        patch.setattr(Store, "write_mask", lambda *_: 1 / 0)
+        patch.setattr(VideoStore, "write_mask", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             delete_class(project, 1)
     with pytest.raises(DataError, match="not finished"):

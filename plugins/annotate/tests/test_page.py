@@ -120,7 +120,7 @@ def use(editor, tool, *path, frame=0, label=1, shown=None, **more):
 
 
 def finish(editor):
-    while editor.following.running:
+    while editor.following.is_running:
         time.sleep(0.01)
     assert editor.following.state()["problem"] == ""
     return editor.state("", 0)["origins"]
@@ -214,7 +214,7 @@ def test_a_click_waits_for_the_frame_that_is_being_followed(editor, monkeypatch)
     monkeypatch.setattr(Tracker, "load", lambda self: SimpleNamespace(follow=follow))
     use(editor, "box", (10, 8), (18, 16))
     editor.follow(0)
-    while editor.following.running:
+    while editor.following.is_running:
         editor.segment(0, 0)
     assert len(counts) > 8
     assert set(counts) == {1}
@@ -268,7 +268,7 @@ def test_following_withdraws_a_vague_click_and_goes_on(editor):
     editor.following._thread.join()
     assert "The click on frame 6 selects most of the picture, so it was not kept" in editor.following.state()["problem"]
     assert editor.state("", 0)["origins"] == "pmmmm?mm"
-    assert editor.retrace("", back=True) == {"video": 0, "frame": 0}
+    assert editor.undo_or_redo("", is_undo=True) == {"video": 0, "frame": 0}
 
 
 def test_a_vague_click_in_the_users_file_is_named_and_stays(editor, tmp_path):
@@ -306,9 +306,9 @@ def test_corrections_and_undo(editor):
     spread = editor.frame(0, 5)["layers"][0]["runs"]
     assert use(editor, "accept", frame=5)["runs"] == spread
     assert use(editor, "nothing", frame=5)["runs"] == [48 * 64]
-    assert editor.retrace("", back=True) == {"video": 0, "frame": 5}
+    assert editor.undo_or_redo("", is_undo=True) == {"video": 0, "frame": 5}
     assert editor.frame(0, 5)["layers"][0]["runs"] == spread
-    editor.retrace("", back=False)
+    editor.undo_or_redo("", is_undo=False)
     assert not editor.project.mask("clip0", 5)[0].any()
     saved = editor.save()["summary"]
     assert "1 drawn and 7 model-labelled frames" in saved
@@ -320,7 +320,7 @@ def test_undo_brings_back_the_mask_of_the_model(editor, tool):
     origins, before = followed(editor), editor.frame(0, 5)
     use(editor, tool, (30.5, 30.5), frame=5)
     for back in (True, False, True):
-        editor.retrace("", back=back)
+        editor.undo_or_redo("", is_undo=back)
     assert editor.frame(0, 5) == before | {"revision": editor.state("", 0)["revision"]}
     assert editor.state("", 0)["origins"] == origins
     assert editor.state("", 0)["advice"] == "The masks are up to date."
@@ -357,7 +357,7 @@ def test_a_tab_does_not_replace_what_it_has_not_seen(editor):
     layer = use(editor, "brush", (9.5, 5.5), radius=0.5, shown=stale, tab="b")
     assert np.argwhere(from_runs(layer["runs"], SIZE)).tolist() == [[5, 5], [5, 9]]
     with pytest.raises(DataError, match="another tab"):
-        editor.retrace("a", back=True)
+        editor.undo_or_redo("a", is_undo=True)
 
 
 def test_a_mask_that_was_edited_in_another_program_is_kept(editor):
@@ -367,7 +367,7 @@ def test_a_mask_that_was_edited_in_another_program_is_kept(editor):
         image.putpixel((60, 40), 1)
         image.save(path)
     use(editor, "nothing", frame=4)
-    editor.retrace("", back=True)
+    editor.undo_or_redo("", is_undo=True)
     assert editor.project.mask("clip0", 4)[0][40, 60] == 1
 
 

@@ -120,9 +120,9 @@ class Session:
         frame, wanted, expected = self.steps[tab, back].pop()
         if self.sheets[frame] != expected:
             with pytest.raises(DataError, match="another tab"):
-                self.editor.retrace(tab, back)
+                self.editor.undo_or_redo(tab, back)
             return
-        self.editor.retrace(tab, back)
+        self.editor.undo_or_redo(tab, back)
         self.sheets[frame] = wanted
         self.steps[tab, not back].append((frame, expected, wanted))
 

@@ -1,4 +1,4 @@
-"""What this distribution offers. Imports no torch."""
+"""Plugin entry point: registers the commands of medvid-deploy without importing torch."""
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, CommandSpec
@@ -15,7 +15,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
 
 @hookimpl
 def medvid_commands() -> list[CommandSpec]:
-    """The commands of this wing."""
+    """Return the commands of this plugin."""
     return [
         CommandSpec(name=name, module=f"medvid_deploy.{module}", card=Card(summary=summary, code_license="Apache-2.0"))
         for name, (module, summary) in COMMANDS.items()

@@ -99,7 +99,7 @@ def test_the_script_agrees_with_predict(kind, tmp_path):
             for output in predictor.info.outputs:
                 np.testing.assert_allclose(found[output.name], wanted[output.name], atol=1e-4)
         tick_ms = 800 if taken_fps else 200
-        assert len(exported.read_thinned(video, None)["video"]) == len(set(times_ms // tick_ms))
+        assert len(exported.read_subsampled(video, None)["video"]) == len(set(times_ms // tick_ms))
 
     lengths, encode = [], exported.encode
     exported.encode = lambda batch: lengths.append(batch["video"].shape[1]) or encode(batch)
@@ -136,7 +136,7 @@ def test_the_server_answers_for_all_frames_and_plays_some_at_their_times(tmp_pat
     trial = Trial(model, tmp_path, Limits())
     wanted = Predictor.load(model, device="cpu")(video).scored.predicted["phase"]
     torch.testing.assert_close(trial.predict(video, ()).scored.predicted["phase"], wanted)
-    monkeypatch.setattr(view, "_MOST_PICTURES", 3)
+    monkeypatch.setattr(view, "_MAX_SHOWN_FRAMES", 3)
     page = trial.answer(Clip("clip.mkv", video.read_bytes()))
     with av.open(io.BytesIO(base64.b64decode(re.search(r'webm;base64,([^"]+)', page)[1]))) as container:
         assert [frame.time for frame in container.decode(video=0)] == pytest.approx([0, 1.24, 2.48])
@@ -163,7 +163,7 @@ def test_the_server_takes_long_recordings_for_a_model_with_a_rate(rate, options,
 @pytest.mark.slow
 def test_a_trained_decoder_keeps_its_answers_when_published_and_streamed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("medvid_deploy.publish.card.FEWEST", 1)
+    monkeypatch.setattr("medvid_deploy.publish.card.MIN_PATIENTS", 1)
     settings = "preset=tiny dataset.question=phase dataset.patients=10 model.decoder=true model.frozen=true clip.rate=5"
     settings += " train.temporal_steps=2 train.max_steps=2 evaluate.changed_cases=1"
     run = medvid.train(data="motion-phantom", model="cnn-mamba", out="run", settings=settings.split())

@@ -404,7 +404,7 @@ def test_the_tolerance_can_be_chosen(odd, tmp_path, capsys):
 @pytest.mark.exhaustive
 @pytest.mark.slow
 def test_large_weights_lie_beside_the_graph_and_covariates_are_inputs(odd, tmp_path, monkeypatch):
-    monkeypatch.setattr(write, "ONE_FILE_BYTES", 1000)
+    monkeypatch.setattr(write, "MAX_EMBEDDED_WEIGHT_BYTES", 1000)
     assert export(odd("age"), tmp_path / "out").about["streams"] == {"video": "image", "age": "numbers"}
     moved = (tmp_path / "out").rename(tmp_path / "moved")
     assert (moved / "model.onnx.data").stat().st_size > 9000

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from medvid_deploy.export.graph import _spell_out_softmax
+from medvid_deploy.export.graph import _decompose_softmax
 from medvid_scan import BidirectionalMixer, MambaMixer, SpatioTemporalMixer, depthwise_conv, selective_scan
 from medvid_scan.onnx import translations
 
@@ -107,7 +107,7 @@ def test_steps_keep_their_precision_from_tiny_to_huge():
 def test_a_softmax_over_the_classes_of_maps_is_spelled_out():
     module, x = Calls(lambda _, x: (x.softmax(-3), x.softmax(-1))).eval(), 200 * torch.randn(2, 3, 4, 5)
     program = torch.onnx.export(module, (x,), verbose=False)
-    _spell_out_softmax(program.model)
+    _decompose_softmax(program.model)
     assert [node.op_type for node in program.model.graph].count("Softmax") == 1
     found = onnxruntime.InferenceSession(program.model_proto.SerializeToString()).run(None, {"x": x.numpy()})
     np.testing.assert_allclose(found, np.stack(module(x)), atol=1e-6)

@@ -28,7 +28,7 @@ from medvid_core.models.build import create_model, save_model
 from medvid_core.models.info import Calibration
 from medvid_core.specs import ClipSpec, OutputSpec
 from medvid_deploy.export import predict
-from medvid_deploy.export.golden import graph_inputs
+from medvid_deploy.export.golden import make_graph_inputs
 from medvid_deploy.export.write import export
 
 ALONE = """
@@ -75,7 +75,7 @@ def test_windows_are_those_of_medvid():
 def test_a_limited_number_of_windows_lie_where_medvid_puts_them():
     for count, stride, overlap, most in itertools.product((1, 8, 23, 61), (1, 3), (0, 2), (1, 2, 5)):
         clip = ClipConfig(frames=4, stride=stride, overlap=overlap, windows=most)
-        found = predict.Model.spread(SimpleNamespace(clip=vars(clip)), count, overlap)
+        found = predict.Model.choose_spread_windows(SimpleNamespace(clip=vars(clip)), count, overlap)
         wanted = Windows(ClipPlan(clip, ClipSpec()), 1, torch.device("cpu"), whole_clip=True).starts(count)
         assert [window[0] for window in found] == wanted
 
@@ -98,7 +98,7 @@ def built(name, outputs, settings=None, seed=0, **changes):
 
 def taught(model):
     """A few steps towards telling bright from dark; untrained, a model may see one class everywhere."""
-    batch, optimizer = graph_inputs(model.medvid, 1, 2), torch.optim.Adam(model.parameters(), 0.01)
+    batch, optimizer = make_graph_inputs(model.medvid, 1, 2), torch.optim.Adam(model.parameters(), 0.01)
     bright = batch["video"].mean(2) > batch["video"].mean(2).median()
     for _ in range(15):
         optimizer.zero_grad()

@@ -29,9 +29,9 @@ from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.models.build import Base, model_spec, planned
 from medvid_core.models.info import ModelInfo, terms_of
 from medvid_deploy.publish import header, results
-from medvid_deploy.publish.bundle import new_folder
-from medvid_deploy.serve.page import SYNTHETIC, heading
-from medvid_deploy.serve.server import purpose
+from medvid_deploy.publish.bundle import create_folder_atomically
+from medvid_deploy.serve.page import SYNTHETIC_WARNING, render_heading
+from medvid_deploy.serve.server import read_intended_use
 
 ROOT = Path(__file__).parents[3]
 FILES = ["README.md", "medvid.json", "model.safetensors"]
@@ -193,11 +193,11 @@ def test_results_say_how_they_were_measured():
     def evaluated(pooling=top, **changes):
         summary = usual | {"model": replace(info, pooling=pooling).to_dict()} | changes
         Path("run/summary.json").write_text(json.dumps(summary))
-        return " ".join(results.of_evaluation(Path("run"), Path(), replace(info, pooling=top), "").caveats)
+        return " ".join(results.read_evaluation_result(Path("run"), Path(), replace(info, pooling=top), "").caveats)
 
     def trained(settings):
         Path("run/config.yaml").write_text(json.dumps(settings))
-        return " ".join(results.of_run(Path("run"), record, info)[0].caveats)
+        return " ".join(results.read_training_results(Path("run"), record, info)[0].caveats)
 
     assert evaluated() == trained({}) == ""
     for how, words in (({"prompt": "box"}, "got a box"), ({"at": "model"}, "model's resolution")):
@@ -224,7 +224,7 @@ def test_card_and_page_say_if_the_training_data_were_synthetic(recorded, synthet
     run("push run shared")
     assert ("synthetic, no patients" in card()) == synthetic
     for folder in ("run", "shared"):
-        assert (SYNTHETIC in heading(described(), *purpose(Path(folder)))) == synthetic
+        assert (SYNTHETIC_WARNING in render_heading(described(), *read_intended_use(Path(folder)))) == synthetic
     amend("run/run.json", begun_from={"source": None})
     run("push run further")
     assert "no patients" not in card("further")
@@ -445,9 +445,9 @@ def test_push_and_pull_fill_an_empty_folder_that_cannot_be_replaced(monkeypatch)
 
 def test_a_folder_that_was_filled_meanwhile_stays_as_it_is():
     def write_twice():
-        with new_folder(Path("out"), "") as slow:
+        with create_folder_atomically(Path("out"), "") as slow:
             (slow / "README.md").write_text("slow", "utf-8")
-            with new_folder(Path("out"), "") as quick:
+            with create_folder_atomically(Path("out"), "") as quick:
                 (quick / "README.md").write_text("quick", "utf-8")
 
     with pytest.raises(ConfigError, match="exists already"):

@@ -39,7 +39,7 @@ from medvid_deploy.serve import command, server, workspace
 from medvid_deploy.serve.clips import Clip
 from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
-from medvid_deploy.serve.page import heading, read_gestures, with_prompt
+from medvid_deploy.serve.page import add_gesture, read_gestures, render_heading
 from medvid_deploy.serve.page_routes import RESULT, STATUS, create_page
 from medvid_deploy.serve.trial import Trial
 from medvid_standard.formats import nifti
@@ -137,7 +137,7 @@ def as_nifti(frames: np.ndarray) -> bytes:
 
 @pytest.mark.parametrize("name", ["clip.mkv", "clip.nii", "clip.nii.gz", "clip.dcm"])
 def test_no_clip_stays_open(answer, held, tmp_path, monkeypatch, name):
-    monkeypatch.setattr("medvid_deploy.serve.view.SHORTEST", 128)
+    monkeypatch.setattr("medvid_deploy.serve.view.MIN_SIDE_PX", 128)
     volume = as_nifti(cine())
     made = {".mkv": as_video(), ".nii": volume, ".gz": gzip.compress(volume), ".dcm": as_dicom(tmp_path)}
     answer(finder(), Clip(name, made[Path(name).suffix]))
@@ -163,7 +163,7 @@ def test_nor_after_an_error_in_its_reader(answer, held, monkeypatch):
     ],
 )
 def test_an_ejection_fraction_needs_a_beat(answer, tmp_path_factory, monkeypatch, widths, milliseconds, reason):
-    monkeypatch.setattr("medvid_deploy.serve.view.SHORTEST", 128)
+    monkeypatch.setattr("medvid_deploy.serve.view.MIN_SIDE_PX", 128)
     timing = {"FrameTime": milliseconds} if milliseconds else {}
     file = write_dicom(tmp_path_factory.mktemp("beat") / "cine", cine(widths), Modality="US", **timing)
     text = words(answer(finder(), Clip("clip", file.read_bytes())))
@@ -212,7 +212,7 @@ def test_without_a_scale_there_are_no_units_and_names_are_only_text(answer):
     assert cine()[0, :10, :45].max() > 100  # the name
     assert frames_of(page)[0, :60, :180].max() < 40
     model = finder("<img src=x>")
-    for page in (answer(model, Clip("clip.mkv", as_video())), heading(model.medvid, "<img src=x>", False)):
+    for page in (answer(model, Clip("clip.mkv", as_video())), render_heading(model.medvid, "<img src=x>", False)):
         assert "<img" not in page
         assert "ejection" not in page
 
@@ -251,7 +251,7 @@ def test_every_task_is_shown(answer, monkeypatch, task, classes, raw, shown):
     output = medvid_core.OutputSpec(name="it", task=task, classes=tuple(classes))
     model.medvid = replace(model.medvid, outputs=(output,), frames=4)
     model.forward = lambda batch: {"it": torch.tensor(raw)}
-    monkeypatch.setattr("medvid_deploy.serve.view.SHORTEST", 128)
+    monkeypatch.setattr("medvid_deploy.serve.view.MIN_SIDE_PX", 128)
     page = answer(model, Clip("clip.mkv", as_video()))
     assert shown in (page if shown == "-cursor" else words(page))
     assert (np.ptp(frames_of(page)[0, 64, 64]) > 60) == (task == "points")
@@ -325,7 +325,7 @@ def test_a_program_gets_the_advice_that_a_visitor_does_not(tmp_path):
 
 
 def test_remarks_are_in_words_for_one_clip(answer, monkeypatch):
-    monkeypatch.setattr("medvid_deploy.serve.view.SHORTEST", 128)
+    monkeypatch.setattr("medvid_deploy.serve.view.MIN_SIDE_PX", 128)
     model = finder()
     model.medvid = replace(model.medvid, fps=(1.0,))
     text = words(answer(model, Clip("clip.mkv", as_video(frames=0 * cine()))))
@@ -364,7 +364,7 @@ def test_a_model_that_needs_prompts_shows_the_clip_to_point_at(answer):
     assert "pointable" in page
     assert "No result yet" in page
     assert "medvid-run" not in page
-    page = answer(model, replace(clip, prompts=with_prompt((), {"frame": 1, "point": [64, 80]}, "lv", True)))
+    page = answer(model, replace(clip, prompts=add_gesture((), {"frame": 1, "point": [64, 80]}, "lv", True)))
     assert "No result yet" not in page
     assert "Area of lv" in page
     with pytest.raises(DataError, match="damaged"):
@@ -374,11 +374,11 @@ def test_a_model_that_needs_prompts_shows_the_clip_to_point_at(answer):
 def test_a_new_box_replaces_the_old_one():
     prompts = ()
     for gesture in ({"box": [0, 0, 5, 5]}, {"point": [1, 2]}, {"box": [1, 1, 9, 9]}):
-        prompts = with_prompt(prompts, {"frame": 2, **gesture}, "lv", False)
+        prompts = add_gesture(prompts, {"frame": 2, **gesture}, "lv", False)
     where = {"frame": 2, "class": "lv"}
     assert prompts == (where | {"points": [[1, 2]], "labels": [0]}, where | {"box": [1, 1, 9, 9]})
     with pytest.raises(DataError, match="neither a point nor a box"):
-        with_prompt((), {"frame": 0, "mask": "../other.png"}, "lv", True)
+        add_gesture((), {"frame": 0, "mask": "../other.png"}, "lv", True)
 
 
 @pytest.mark.parametrize("structure", [None, -1, 2, "lv", 0.5])
@@ -417,14 +417,14 @@ def test_a_stop_ends_the_running_prediction_and_waits_for_its_files(tmp_path):
 def test_folders_of_killed_servers_are_removed(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     (tmp_path / "medvid-serve-killed/uploads").mkdir(parents=True)
-    with workspace.workspace() as first, workspace.workspace() as second:
+    with workspace.open_workspace() as first, workspace.open_workspace() as second:
         assert sorted(os.listdir(tmp_path)) == sorted([first.name, second.name])
     assert os.listdir(tmp_path) == []
 
 
 def test_a_killed_server_leaves_no_file(tmp_path):
     program = (
-        "from medvid_deploy.serve.workspace import workspace\n"
+        "from medvid_deploy.serve.workspace import open_workspace\n"
         "with workspace() as folder: (folder / 'clip').touch(); print(flush=True); input()"
     )
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -495,7 +495,7 @@ def test_the_network_gets_the_page_only_on_request_and_with_a_warning(monkeypatc
         return found
 
     monkeypatch.setattr(command, "_LIBRARIES", ())
-    monkeypatch.delenv(command.PASSWORD, raising=False)
+    monkeypatch.delenv(command.PASSWORD_VARIABLE, raising=False)
     host, password, said = started()
     assert (host, password, "warning" in said) == ("127.0.0.1", "", False)
     tokens = [re.search(r"page +http://127.0.0.1:\d+/(\S{32})/ ", text)[1] for text in (said, started()[2])]
@@ -505,7 +505,7 @@ def test_the_network_gets_the_page_only_on_request_and_with_a_warning(monkeypatc
     _, password, said = started("--host", "0.0.0.0", "--password")
     assert len(password) >= 16
     assert re.match(f"warning .* nothing is encrypted.*\npassword {password};", said)
-    monkeypatch.setenv(command.PASSWORD, "sesame")
+    monkeypatch.setenv(command.PASSWORD_VARIABLE, "sesame")
     _, password, said = started()
     assert password == "sesame"
     assert password not in said

@@ -334,7 +334,7 @@ def test_bad_requests_get_a_status_and_a_sentence(served):
 
 
 def test_a_form_is_refused_before_its_parts_fill_the_memory(served, monkeypatch):
-    monkeypatch.setattr("medvid_deploy.serve.calls._LINGER_S", 0)
+    monkeypatch.setattr("medvid_deploy.serve.calls._DRAIN_TIMEOUT_S", 0)
     monkeypatch.setattr(workspace, "ABANDONED_S", 1)
     api = served(made.finder(), megabytes=5)
     text = b'--b\r\nContent-Disposition: form-data; name="prompts"\r\n\r\n' + bytes(4 * 10**6) + b"\r\n--b--\r\n"
@@ -410,12 +410,12 @@ def test_callers_wait_in_a_bounded_line_and_hanging_up_ends_a_prediction(served,
         return usual(batch)
 
     model.forward = first_for_ever
-    monkeypatch.setattr("medvid_deploy.serve.calls.CALLERS", 3)
+    monkeypatch.setattr("medvid_deploy.serve.calls.MAX_CONCURRENT_REQUESTS", 3)
     api = served(model)
 
     async def in_line(**options):
-        before, call = len(api.trial._line), asyncio.create_task(api.call(**options))
-        while len(api.trial._line) == before:
+        before, call = len(api.trial._queue), asyncio.create_task(api.call(**options))
+        while len(api.trial._queue) == before:
             await asyncio.sleep(0.01)
         return call
 

@@ -15,7 +15,7 @@ import medvid_core
 from medvid.testing.parity import load_module
 from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
-from medvid_deploy.serve.page import heading
+from medvid_deploy.serve.page import render_heading
 from medvid_deploy.serve.page_routes import RESULT, create_page
 from medvid_deploy.serve.trial import Trial
 from medvid_standard.hosting import listen
@@ -61,7 +61,9 @@ class Server:
         import uvicorn
 
         self.trial = Trial(self.model, self.folder, Limits(**limits))
-        self.app = Guard(create_page(self.trial, heading(self.trial.info, "", False)), None, True, password, token)
+        self.app = Guard(
+            create_page(self.trial, render_heading(self.trial.info, "", False)), None, True, password, token
+        )
         listener = listen("127.0.0.1", self.port)
         self.port = listener.getsockname()[1]
         self.url = f"http://127.0.0.1:{self.port}/{token}"
@@ -152,7 +154,7 @@ class Visitor:
 
 @pytest.fixture
 def server(tmp_path, monkeypatch):
-    monkeypatch.setattr("medvid_deploy.serve.view.SHORTEST", 128)
+    monkeypatch.setattr("medvid_deploy.serve.view.MIN_SIDE_PX", 128)
     (tmp_path / "server").mkdir()
     server = Server(tmp_path / "server")
     yield server
@@ -349,7 +351,7 @@ def test_a_clip_that_never_gets_through_does_not_hold_up_the_next(visitor, serve
 
 
 def test_a_busy_server_is_waited_for(visitor, server, monkeypatch):
-    monkeypatch.setattr("medvid_deploy.serve.calls.CALLERS", 1)
+    monkeypatch.setattr("medvid_deploy.serve.calls.MAX_CONCURRENT_REQUESTS", 1)
     visitor.open()
     server.may_predict.clear()
     visitor.drop(visitor.write_clip("a.mkv", 2))

@@ -1,1 +1,1 @@
-"""The page of ``annotate``: ``routes`` answers the browser's files in ``static``; ``editor`` does the work."""
+"""The browser page of ``annotate``. ``static`` holds its files, ``routes`` its HTTP API, and ``editor`` its logic."""

@@ -1,6 +1,6 @@
-"""What each tool of the page does to the drawing of a frame.
+"""The editing tools of the page: how a click, a box, a stroke or a button changes the drawing of a frame.
 
-The page has (0, 0) at the corner of the first pixel, and a `Mark` at its centre.
+The page has (0, 0) at the corner of the first pixel, whereas a `Mark` has it at that pixel's centre.
 """
 
 import math
@@ -24,9 +24,9 @@ class Edit(msgspec.Struct):
         label: the chosen class, from 1.
         path: the click, two corners of the box, or the stroke.
         radius: of the brush.
-        seen: label → the runs of the mask that the person was looking at; none for a class that was unlabelled.
-        revision: that of the project when this was loaded.
-        tab: tells the browser's tabs apart.
+        seen: label → the run lengths of the mask that the page displayed; empty for a class that was unlabelled.
+        revision: the project's revision when the page loaded this frame.
+        tab: identifies the browser tab.
     """
 
     tool: Literal["inside", "outside", "box", "brush", "eraser", "nothing", "accept", "clear"]
@@ -40,23 +40,23 @@ class Edit(msgspec.Struct):
 
 @dataclass(frozen=True)
 class Canvas:
-    """A frame before an edit.
+    """The state of a frame before an edit.
 
     Attributes:
-        own: what was drawn on it in this project.
-        whole: that, together with what the user's own files have there.
-        settled: the classes of which that leaves nothing to the model.
-        layers: all its classes, drawn or the model's, as the page shows them.
+        project_drawing: what was drawn on it in this project.
+        merged_drawing: that, merged with the annotation in the user's source files.
+        settled: the classes that are outlined or marked absent, so that they need no prediction.
+        layers: all its classes, manual or predicted, as the page shows them.
         aspect: width over height of a pixel.
-        classes: their number.
+        num_classes: the number of classes in the project.
     """
 
-    own: Drawing | None
-    whole: Drawing | None
+    project_drawing: Drawing | None
+    merged_drawing: Drawing | None
     settled: frozenset[int]
     layers: Layers
     aspect: float
-    classes: int
+    num_classes: int
 
     @property
     def size(self) -> Size:
@@ -67,99 +67,113 @@ class Canvas:
     @property
     def outlined(self) -> set[int]:
         """The classes that have an outline or are settled, and have neither a box nor a click."""
-        marks = self.whole.all_marks() if self.whole else ()
-        hinted = {mark.label for mark in marks if mark.is_hint}
-        return {mark.label for mark in marks if mark.mask is not None} - hinted | self.settled
+        marks = self.merged_drawing.all_marks() if self.merged_drawing else ()
+        hinted = {mark.label for mark in marks if mark.is_prompt}
+        return ({mark.label for mark in marks if mark.mask is not None} - hinted) | self.settled
 
-    def after(self, edit: Edit) -> Drawing | None:
-        """Return what takes the place of ``own``.
+    def apply_edit(self, edit: Edit) -> Drawing | None:
+        """Return the project's drawing of the frame after an edit; None if nothing is left.
 
         Raises:
             DataError: the tool cannot be used like this.
         """
-        if not {edit.label, *edit.seen} <= set(range(1, self.classes + 1)):
+        if not {edit.label, *edit.seen} <= set(range(1, self.num_classes + 1)):
             raise DataError("There is no such class. Reload the page.")
         if len(edit.path) < {"inside": 1, "outside": 1, "brush": 1, "eraser": 1, "box": 2}.get(edit.tool, 0):
             raise DataError(f"The tool {edit.tool} needs a place on the frame.")
         if edit.tool == "accept":
             return self._accept(edit)
         if edit.tool == "clear":
-            return self.own and self.own.limit_to(range(1, self.classes + 1)).without(edit.label)
+            return self.project_drawing and self.project_drawing.limit_to(range(1, self.num_classes + 1)).without(
+                edit.label
+            )
         if edit.tool in ("inside", "outside", "box"):
-            return self._prompted(edit)
+            return self._add_prompt(edit)
         return self._paint(edit)
 
-    def adds_to(self, edit: Edit) -> bool:
-        """Whether an edit keeps all that is drawn, even what its author has not seen."""
-        return edit.label in self.outlined if edit.tool in ("brush", "eraser") else edit.tool in ("inside", "outside")
+    def is_additive(self, edit: Edit) -> bool:
+        """Return whether an edit preserves all that is drawn, so that it cannot conflict with another tab's edit."""
+        if edit.tool in ("brush", "eraser"):
+            return edit.label in self.outlined
+        return edit.tool in ("inside", "outside")
 
-    def _find_seen(self, edit: Edit) -> Layers:
-        """Return the layers with the model's masks as the person saw them, since following may have changed them."""
+    def _restore_seen_masks(self, edit: Edit) -> Layers:
+        """Return the layers with the predicted masks as the page displayed them; propagation may have changed them."""
         layers = self.layers
         for label, runs in edit.seen.items():
             if label in self.outlined or (not runs and label != edit.label):
                 continue
             seen = from_runs(runs, self.size)
             layers = layers.erase(label, ~seen & (self.layers.picture == label))
-            layers = layers.over(Layers.of_masks({label: seen}, self.size))
+            layers = layers.merge_over(Layers.from_masks({label: seen}, self.size))
         return layers
 
     def _accept(self, edit: Edit) -> Drawing | None:
-        """Settle the classes that the person saw, be it as absent. An unlabelled class stays as it is."""
+        """Accept the displayed masks, even empty ones, as manual annotations. An unlabelled class stays as it is."""
         labels = {label for label, runs in edit.seen.items() if runs}
         if not labels:
             raise DataError("This frame has no mask to accept yet. Mark the object, or follow it from another frame.")
         if labels <= self.settled:
-            return self.own
-        return self._settle(self._find_seen(edit), labels - self.settled)
+            return self.project_drawing
+        return self._outline_classes(self._restore_seen_masks(edit), labels - self.settled)
 
     def _paint(self, edit: Edit) -> Drawing:
         """Change the outline of one class. The brush covers other classes, and the eraser uncovers them."""
-        layers = self._find_seen(edit)
+        layers = self._restore_seen_masks(edit)
         if edit.tool == "nothing":
-            return self._settle(layers.erase(edit.label), {edit.label})
+            return self._outline_classes(layers.erase(edit.label), {edit.label})
         touched = stroke(edit.path, edit.radius, self.size, self.aspect)
         if not touched.any():
             raise DataError("This stroke lies beside the frame.")
         apply = layers.erase if edit.tool == "eraser" else layers.paint
-        return self._settle(apply(edit.label, touched), {edit.label})
+        return self._outline_classes(apply(edit.label, touched), {edit.label})
 
-    def _settle(self, layers: Layers, labels: set[int]) -> Drawing:
-        """Outline some classes as these layers have them. The drawing is complete once that leaves no class open."""
-        if len(labels | self.settled) == self.classes:
-            objects = (self.whole or Drawing()).list_objects()
+    def _outline_classes(self, layers: Layers, labels: set[int]) -> Drawing:
+        """Return a drawing with these layers' outlines of ``labels``. It is complete once every class is settled."""
+        if len(labels | self.settled) == self.num_classes:
+            objects = (self.merged_drawing or Drawing()).list_objects()
             untouched = tuple(mark for mark in objects if mark.label not in labels)
             return Drawing(untouched, layers.picture, covered=layers.stack[1:])
-        own = (self.own or Drawing()).limit_to(range(1, self.classes + 1))
-        return own.with_layers(layers, labels | own.find_outlined(self.classes))
+        drawing = (self.project_drawing or Drawing()).limit_to(range(1, self.num_classes + 1))
+        return drawing.with_layers(layers, labels | drawing.find_outlined(self.num_classes))
 
-    def _prompted(self, edit: Edit) -> Drawing:
+    def _add_prompt(self, edit: Edit) -> Drawing:
         """Add a click to the nearest object of the class, or else let it correct the model's mask.
 
         A box goes to the object that it touches, or is a new one.
         """
-        shown = self._find_seen(edit).find_whole(edit.label)
-        if edit.label in self.outlined and shown.any():
+        current_mask = self._restore_seen_masks(edit).find_full_mask(edit.label)
+        if edit.label in self.outlined and current_mask.any():
             raise DataError(
                 "This outline is drawn, so clicks do not replace it. Correct it with brush and eraser, or choose "
                 '"Nothing here" to start again.'
             )
-        marks = [mark for mark in (self.whole.marks if self.whole else ()) if mark.label == edit.label]
-        (x, y), (u, v) = ((x - 0.5, y - 0.5) for x, y in (edit.path[0], edit.path[-1]))
-        nearest = min((mark for mark in marks if mark.is_hint), key=lambda mark: _gap(mark, x, y, u, v), default=None)
+        marks = [
+            mark for mark in (self.merged_drawing.marks if self.merged_drawing else ()) if mark.label == edit.label
+        ]
+        # The gesture's rectangle in the coordinates of a mark. For a click, both corners are the same.
+        x, y = (coordinate - 0.5 for coordinate in edit.path[0])
+        end_x, end_y = (coordinate - 0.5 for coordinate in edit.path[-1])
+        box = (x, y, end_x, end_y)
+        nearest = min(
+            (mark for mark in marks if mark.is_prompt), key=lambda mark: _measure_distance(mark, *box), default=None
+        )
         if edit.tool == "box":
-            nearest = nearest if nearest and not _gap(nearest, x, y, u, v) else None
-            new = replace(nearest or Mark(edit.label), box=(x, y, u, v), corrects=None)
+            if nearest and _measure_distance(nearest, *box):
+                nearest = None
+            new_mark = replace(nearest or Mark(edit.label), box=box, corrects=None)
         else:
-            if nearest is None and edit.tool == "outside" and not shown.any():
+            if nearest is None and edit.tool == "outside" and not current_mask.any():
                 raise DataError("There is no outline yet. Click inside the object first, or drag a box around it.")
-            new = nearest or Mark(edit.label, corrects=shown if shown.any() else None)
-            new = replace(new, points=(*new.points, (x, y)), positive=(*new.positive, edit.tool == "inside"))
+            new_mark = nearest or Mark(edit.label, corrects=current_mask if current_mask.any() else None)
+            new_mark = replace(
+                new_mark, points=(*new_mark.points, (x, y)), positive=(*new_mark.positive, edit.tool == "inside")
+            )
         # the mark of "Nothing here" stays, or the outline that it took away would come back from the user's file
-        kept = [mark for mark in marks if mark is not nearest and (mark.is_present or not mark.object)]
-        own = self.own or Drawing()
-        others = (mark for mark in own.marks if mark.label != edit.label)
-        return replace(own, marks=(*others, *kept, new))
+        other_marks = [mark for mark in marks if mark is not nearest and (mark.is_present or not mark.object)]
+        drawing = self.project_drawing or Drawing()
+        other_classes = (mark for mark in drawing.marks if mark.label != edit.label)
+        return replace(drawing, marks=(*other_classes, *other_marks, new_mark))
 
 
 def withdraw_click(drawing: Drawing, mark: Mark) -> Drawing | None:
@@ -172,8 +186,10 @@ def withdraw_click(drawing: Drawing, mark: Mark) -> Drawing | None:
     return replace(drawing, marks=tuple(marks)) if marks or drawing.mask is not None else None
 
 
-def _gap(mark: Mark, left: float, top: float, right: float, bottom: float) -> float:
-    """Return the distance from a rectangle to the one around the box and the inside clicks of a mark."""
-    inside = [point for point, positive in zip(mark.points, mark.positive, strict=True) if positive]
-    xs, ys = zip(*([*inside, *((mark.box[:2], mark.box[2:]) if mark.box else ())] or mark.points), strict=True)
+def _measure_distance(mark: Mark, left: float, top: float, right: float, bottom: float) -> float:
+    """Return the distance from a rectangle to the bounding box of a mark's box and positive clicks."""
+    points = [point for point, positive in zip(mark.points, mark.positive, strict=True) if positive]
+    if mark.box:
+        points += [mark.box[:2], mark.box[2:]]
+    xs, ys = zip(*(points or mark.points), strict=True)
     return math.hypot(max(min(xs) - right, left - max(xs), 0), max(min(ys) - bottom, top - max(ys), 0))

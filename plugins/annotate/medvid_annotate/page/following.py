@@ -1,4 +1,4 @@
-"""Spreading in the background, one video at a time, with progress and a way to stop."""
+"""Run the propagation in a background thread, one video at a time, with progress and cancellation."""
 
 import threading
 import time
@@ -15,12 +15,12 @@ from medvid_annotate.project import Project
 from medvid_annotate.tracking import VagueClickError
 from medvid_core.errors import ConfigError, MedvidError, trouble
 
-_TIMED = 10
-"""The time left is estimated from so many of the last frames."""
+_NUM_TIMED_FRAMES = 10
+"""The remaining time is estimated from this many of the latest frames."""
 
 
-def sentence(error: Exception) -> str:
-    """Return what the page says about an error. An unexpected one is also printed, in full."""
+def describe_error(error: Exception) -> str:
+    """Return the page's message for an error. An unexpected error is also printed with its traceback."""
     if isinstance(error, MedvidError):
         return str(error)
     if trouble(error):
@@ -31,43 +31,49 @@ def sentence(error: Exception) -> str:
     return f"This failed unexpectedly ({type(error).__name__}: {error}). The terminal shows the details."
 
 
-class Following:
-    """The thread that spreads, and what the page shows of it."""
+class PropagationWorker:
+    """The background thread that propagates a video, and its progress for the page."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
-        self._lock, self._stop = threading.Lock(), threading.Event()
-        self._name, self._problem, self._counts, self._turn = "", "", (0, 0), 0
-        self._times: deque[float] = deque(maxlen=_TIMED)
-        self._found: dict[tuple[int, int], tuple[int, list[int]]] = {}  # frame and label → distance and runs
+        self._lock = threading.Lock()
+        self._stop = threading.Event()
+        self._video_name = ""
+        self._problem = ""
+        self._counts = (0, 0)  # processed frames, and their total
+        self._job_id = 0
+        self._times: deque[float] = deque(maxlen=_NUM_TIMED_FRAMES)
+        self._live_masks: dict[tuple[int, int], tuple[int, list[int]]] = {}  # frame and label → distance and runs
 
     @property
-    def running(self) -> bool:
-        """Whether a video is being followed."""
+    def is_running(self) -> bool:
+        """Whether a video is being propagated."""
         return self._thread is not None and self._thread.is_alive()
 
-    def is_following(self, name: str) -> bool:
-        """Whether this video is being followed."""
-        return self.running and name == self._name
+    def is_propagating(self, name: str) -> bool:
+        """Return whether this video is being propagated."""
+        return self.is_running and name == self._video_name
 
-    def start(self, project: Project, name: str, withdraw: Callable[[int], str], ended: Callable[[], None]) -> None:
-        """Begin to spread a video. However that ends, the thread then calls ``ended``.
+    def start(self, project: Project, name: str, withdraw: Callable[[int], str], on_end: Callable[[], None]) -> None:
+        """Start propagating a video. The thread calls ``on_end`` when it finishes, fails or is stopped.
 
-        ``withdraw`` takes back the vague clicks of a frame, and returns what to say of them.
+        ``withdraw`` removes the ambiguous clicks of a frame, and returns a message about them.
 
         Raises:
-            ConfigError: another video is being followed.
+            ConfigError: another video is being propagated.
         """
         with self._lock:
-            if self.running:
-                raise ConfigError(f"{self._name} is still being followed. Wait for it, or stop it.")
-            self._name, self._problem, self._counts = name, "", (0, 0)
-            self._turn += 1
+            if self.is_running:
+                raise ConfigError(f"{self._video_name} is still being followed. Wait for it, or stop it.")
+            self._video_name = name
+            self._problem = ""
+            self._counts = (0, 0)
+            self._job_id += 1
             self._stop.clear()
-            self._thread = threading.Thread(target=self._run, args=(project, name, withdraw, ended), name="following")
+            self._thread = threading.Thread(target=self._run, args=(project, name, withdraw, on_end), name="following")
             self._thread.start()
 
-    def _run(self, project: Project, name: str, withdraw: Callable[[int], str], ended: Callable[[], None]) -> None:
+    def _run(self, project: Project, name: str, withdraw: Callable[[int], str], on_end: Callable[[], None]) -> None:
         def report(done: int, total: int) -> None:
             self._counts = done, total
             self._times.append(time.monotonic())
@@ -76,7 +82,7 @@ class Following:
         try:
             while True:
                 try:
-                    propagation.spread(project, name, report, self._stop.is_set, self._watch)
+                    propagation.spread(project, name, report, self._stop.is_set, self._keep_live_masks)
                     break
                 except VagueClickError as error:
                     if error.frame in refused_frames:
@@ -84,38 +90,51 @@ class Following:
                     refused_frames.add(error.frame)
                     self._problem = withdraw(error.frame) or self._problem
         except Exception as error:
-            self._problem = sentence(error)
-        ended()
-        self._found = {}
+            self._problem = describe_error(error)
+        on_end()
+        self._live_masks = {}
         self._times.clear()
 
-    def _watch(self, frame: int, distance: int, masks: dict[int, Pixels]) -> None:
-        """Keep the masks that have just been found, unless a nearer keyframe has reached their frame."""
+    def _keep_live_masks(self, frame: int, distance: int, masks: dict[int, Pixels]) -> None:
+        """Keep the latest masks for live display, unless a nearer keyframe has already reached their frame."""
         for label, mask in masks.items():
-            if distance <= self._found.get((frame, label), (distance,))[0]:
-                self._found[frame, label] = distance, to_runs(mask)
+            if distance <= self._live_masks.get((frame, label), (distance,))[0]:
+                self._live_masks[frame, label] = distance, to_runs(mask)
 
-    def found(self, name: str) -> dict[tuple[int, int], list[int]]:
-        """Return the runs of the masks found so far, by frame and label, if this video is being followed."""
-        return {place: runs for place, (_, runs) in self._found.copy().items()} if name == self._name else {}
+    def get_live_masks(self, name: str) -> dict[tuple[int, int], list[int]]:
+        """Return the run lengths of the masks computed so far, by frame and label; none for another video."""
+        return {key: runs for key, (_, runs) in self._live_masks.copy().items()} if name == self._video_name else {}
 
-    def _describe_time_left(self, frames: int) -> str:
-        if len(times := self._times.copy()) < 3:
+    def _describe_time_left(self, num_frames: int) -> str:
+        times = self._times.copy()
+        if len(times) < 3:
             return ""
-        seconds = frames * (times[-1] - times[0]) / (len(times) - 1)
+        seconds = num_frames * (times[-1] - times[0]) / (len(times) - 1)
         left = counted(round(seconds / 60), "minute") if seconds > 90 else counted(max(1, round(seconds)), "second")
         return f", about {left} left"
 
     def stop(self, wait: bool = False) -> None:
-        """End the work after the frame at hand."""
+        """Stop the propagation after the current frame."""
         self._stop.set()
         if wait and self._thread:
             self._thread.join()
 
     def state(self) -> dict[str, Any]:
-        """Return what the page shows."""
-        (done, total), stopping = self._counts, self._stop.is_set()
-        counts = f"{done} of {total} frames{self._describe_time_left(total - done)}"
-        text = "stopping…" if stopping else counts if done else "starting the model…"
-        shown = {"running": self.running, "stopping": stopping, "turn": self._turn, "done": done, "total": total}
-        return shown | {"text": f"{self._name}: {text}", "problem": self._problem}
+        """Return the progress for the page, as JSON data."""
+        done, total = self._counts
+        is_stopping = self._stop.is_set()
+        if is_stopping:
+            text = "stopping…"
+        elif done:
+            text = f"{done} of {total} frames{self._describe_time_left(total - done)}"
+        else:
+            text = "starting the model…"
+        return {
+            "running": self.is_running,
+            "stopping": is_stopping,
+            "turn": self._job_id,
+            "done": done,
+            "total": total,
+            "text": f"{self._video_name}: {text}",
+            "problem": self._problem,
+        }

@@ -1,4 +1,4 @@
-"""Frames for the browser, without loss, from a cache of fixed size."""
+"""Serve frames to the browser as lossless PNG images, from a cache of limited size."""
 
 import io
 import threading
@@ -12,37 +12,39 @@ from medvid_core.data.cases import Source
 from medvid_core.data.readers import read_images
 
 CACHE_BYTES = 2**27
-MOST_AHEAD = 16
+MAX_READ_AHEAD = 16
 """Frames that are decoded together while a video plays, since seeking in a video file costs more than decoding."""
 
 
-class Pictures:
-    """The frames that were shown last."""
+class FrameCache:
+    """A least-recently-used cache of decoded frames."""
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[tuple[int, int], NDArray[np.uint8]] = OrderedDict()
+        self._frames: OrderedDict[tuple[int, int], NDArray[np.uint8]] = OrderedDict()
         self._lock = threading.Lock()
 
-    def png(self, video: int, source: Source, frame: int, length: int) -> bytes:
-        """Return a frame of the video with a number, a source and a length.
+    def encode_png(self, video: int, source: Source, frame: int, num_frames: int) -> bytes:
+        """Return a frame as a PNG file. ``video`` is the index of the video whose stream is ``source``.
 
         Raises:
             DataError: the frame cannot be read.
         """
         with self._lock:
-            if (video, frame) not in self._kept:
-                self._read(video, source, frame, length)
-            self._kept.move_to_end((video, frame))
-            pixels = self._kept[video, frame]
-            while sum(each.nbytes for each in self._kept.values()) > CACHE_BYTES:
-                self._kept.popitem(last=False)
+            if (video, frame) not in self._frames:
+                self._read(video, source, frame, num_frames)
+            self._frames.move_to_end((video, frame))
+            pixels = self._frames[video, frame]
+            while sum(cached.nbytes for cached in self._frames.values()) > CACHE_BYTES:
+                self._frames.popitem(last=False)
         file = io.BytesIO()
         Image.fromarray(pixels).save(file, "PNG", compress_level=0)  # it never leaves this machine
         return file.getvalue()
 
-    def _read(self, video: int, source: Source, frame: int, length: int) -> None:
-        before = self._kept.get((video, frame - 1))
-        ahead = 1 if before is None or source.reader == "frames" else min(MOST_AHEAD, CACHE_BYTES // 4 // before.nbytes)
-        frames = range(frame, min(frame + max(ahead, 1), length))
-        for number, pixels in zip(frames, read_images(source, frames), strict=True):
-            self._kept[video, number] = pixels.copy()  # a view would keep its neighbours in memory
+    def _read(self, video: int, source: Source, frame: int, num_frames: int) -> None:
+        previous = self._frames.get((video, frame - 1))
+        num_to_read = 1
+        if previous is not None and source.reader != "frames":  # sequential playback of a video file
+            num_to_read = max(1, min(MAX_READ_AHEAD, CACHE_BYTES // 4 // previous.nbytes))
+        frames = range(frame, min(frame + num_to_read, num_frames))
+        for index, pixels in zip(frames, read_images(source, frames), strict=True):
+            self._frames[video, index] = pixels.copy()  # a view would keep its neighbours in memory

@@ -1,4 +1,4 @@
-"""Masks as the page sends and receives them, and the strokes of its brush."""
+"""Run-length encoding of the masks that the page exchanges, and rasterisation of brush strokes."""
 
 from collections.abc import Sequence
 from itertools import pairwise
@@ -31,7 +31,9 @@ def from_runs(runs: Sequence[int], size: tuple[int, int]) -> Pixels:
 
 
 def stroke(path: Sequence[tuple[float, float]], radius: float, size: tuple[int, int], aspect: float) -> Pixels:
-    """Return the pixels [H,W] whose centres a brush covers that is round on the screen, and those under its corners.
+    """Return the pixels [H,W] of a brush stroke: those whose centres it covers, and those under the path's points.
+
+    The brush is round on the screen, also if the pixels are not square.
 
     Args:
         path: x and y in pixels, from the top left corner of the frame. They may lie outside it.
@@ -40,13 +42,17 @@ def stroke(path: Sequence[tuple[float, float]], radius: float, size: tuple[int, 
         aspect: width over height of a pixel.
     """
     covered = np.zeros(size, bool)
-    xs, ys = (np.arange(size[1]) + 0.5) * aspect, np.arange(size[0]) + 0.5
+    xs = (np.arange(size[1]) + 0.5) * aspect
+    ys = np.arange(size[0]) + 0.5
     for (x0, y0), (x1, y1) in pairwise((x * aspect, y) for x, y in (path[0], *path)):
         columns = slice(*np.searchsorted(xs, [min(x0, x1) - radius - 1, max(x0, x1) + radius + 1]))
         rows = slice(*np.searchsorted(ys, [min(y0, y1) - radius - 1, max(y0, y1) + radius + 1]))
-        x, y, across, down = xs[None, columns] - x0, ys[rows, None] - y0, x1 - x0, y1 - y0
-        along = np.clip((x * across + y * down) / (across**2 + down**2 or 1), 0, 1)
-        covered[rows, columns] |= np.hypot(x - along * across, y - along * down) <= radius
+        x = xs[None, columns] - x0
+        y = ys[rows, None] - y0
+        dx = x1 - x0
+        dy = y1 - y0
+        along = np.clip((x * dx + y * dy) / (dx**2 + dy**2 or 1), 0, 1)  # the nearest point of the line segment
+        covered[rows, columns] |= np.hypot(x - along * dx, y - along * dy) <= radius
     for u, v in path:  # the thinnest brush may miss every centre
         if 0 <= u < size[1] and 0 <= v < size[0]:
             covered[int(v), int(u)] = True

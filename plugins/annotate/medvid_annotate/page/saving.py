@@ -1,4 +1,4 @@
-"""What the page says about the data set when it is saved."""
+"""The summary of the data set that the page shows when the user saves."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -11,12 +11,12 @@ from medvid_core.errors import DataError, few, quoted
 
 
 def save_data_set(project: Project, plans: Mapping[str, Plan], stale: Sequence[str]) -> dict[str, str]:
-    """Write the review list, and return what the data set holds and the command that trains on it.
+    """Write the review list, and return a summary of the data set and the command that trains on it.
 
     Args:
-        project: the output folder.
-        plans: that of each video on the page, by its name.
-        stale: the videos whose latest marks have not been followed.
+        project: the project.
+        plans: the propagation plan of each video on the page, by its name.
+        stale: the videos whose latest marks have not been propagated.
 
     Raises:
         DataError: no frame has a mask.
@@ -28,9 +28,11 @@ def save_data_set(project: Project, plans: Mapping[str, Plan], stale: Sequence[s
     if not cases:
         raise DataError("No frame has a mask to train on yet. Mark an object, and follow it through its video.")
     project.write_review()
-    by_model = sum(len(case.model_labelled) for case in cases.values())
-    drawn = sum(case.mask_count for case in cases.values()) - by_model
-    lines = [f"{counted(len(cases), 'video')}: {drawn} drawn and {counted(by_model, 'model-labelled frame')}."]
+    num_model_labelled = sum(len(case.model_labelled) for case in cases.values())
+    num_drawn = sum(case.mask_count for case in cases.values()) - num_model_labelled
+    lines = [
+        f"{counted(len(cases), 'video')}: {num_drawn} drawn and {counted(num_model_labelled, 'model-labelled frame')}."
+    ]
     if stale:
         lines.append(f"Your latest marks have not been followed in {few(stale)}. Follow them before you train.")
     lines += _describe_gaps(project.classes, cases, plans)
@@ -38,14 +40,18 @@ def save_data_set(project: Project, plans: Mapping[str, Plan], stale: Sequence[s
 
 
 def _describe_gaps(classes: Sequence[str], cases: Mapping[str, Case], plans: Mapping[str, Plan]) -> Iterator[str]:
-    """Yield a line for each class that nobody has looked for, and for the frames that cannot be scored."""
-    stated = {name: plans[name].stated for name in cases}
+    """Yield a line for each class that some videos do not annotate, and for the frames that cannot be scored."""
+    annotated_labels = {name: plans[name].annotated_labels for name in cases}
     for label, class_name in enumerate(classes, 1):
-        lacking = [name for name, case in cases.items() if label in case.unknown_classes and label not in stated[name]]
-        if lacking:
+        unannotated_videos = [
+            name
+            for name, case in cases.items()
+            if label in case.unknown_classes and label not in annotated_labels[name]
+        ]
+        if unannotated_videos:
             yield (
-                f"Nobody has looked for {class_name} in {few(lacking)}, so it is neither learnt nor scored there. "
-                'Mark it, or choose "Nothing here".'
+                f"Nobody has looked for {class_name} in {few(unannotated_videos)}, so it is neither learnt nor scored "
+                'there. Mark it, or choose "Nothing here".'
             )
     partly_drawn = [
         f"{name} frame {frame}"
@@ -55,5 +61,5 @@ def _describe_gaps(classes: Sequence[str], cases: Mapping[str, Case], plans: Map
     ]
     if partly_drawn:
         yield f"A partly drawn frame counts as model-labelled until you accept it: {few(partly_drawn)}."
-    if undrawn := [name for name, case in cases.items() if len(case.model_labelled) == case.mask_count]:
-        yield f"Validation and test score drawn frames only: accept or correct some in {few(undrawn)}."
+    if model_only_videos := [name for name, case in cases.items() if len(case.model_labelled) == case.mask_count]:
+        yield f"Validation and test score drawn frames only: accept or correct some in {few(model_only_videos)}."

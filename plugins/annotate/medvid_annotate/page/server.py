@@ -1,4 +1,4 @@
-"""Show the page of a project until it is stopped."""
+"""Serve the annotation page of a project until it is stopped."""
 
 import argparse
 import importlib.util
@@ -16,14 +16,14 @@ from medvid_standard.hosting import listen, on_stop, run_server
 if TYPE_CHECKING:
     from medvid_annotate.project import Project
 
-PORT = 7861
+DEFAULT_PORT = 7861
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of the page."""
     parser.add_argument("--page", action="store_true", help="outline, track and correct objects in a local browser")
     parser.add_argument(
-        "--port", metavar="N", type=int, help=f"the port of the page (default: {PORT}; 0 takes a free one)"
+        "--port", metavar="N", type=int, help=f"the port of the page (default: {DEFAULT_PORT}; 0 takes a free one)"
     )
 
 
@@ -43,10 +43,10 @@ def open_port(arguments: argparse.Namespace) -> socket.socket | None:
         )
     if not all(map(importlib.util.find_spec, ("starlette", "uvicorn"))):
         raise ConfigError(f"--page needs Starlette and uvicorn. Type: {install_command('medvid-annotate[page]')}")
-    return listen("127.0.0.1", PORT if arguments.port is None else arguments.port)
+    return listen("127.0.0.1", DEFAULT_PORT if arguments.port is None else arguments.port)
 
 
-def show(project: Project, listener: socket.socket) -> None:
+def serve_page(project: Project, listener: socket.socket) -> None:
     """Serve the page until Ctrl-C, SIGTERM or the end of the terminal.
 
     Raises:

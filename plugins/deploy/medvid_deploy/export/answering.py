@@ -1,7 +1,7 @@
-"""The way of a video through an exported model: adapt it, run the graph, judge the masks, and restore their place.
+"""Inference with test-time normalisation: normalise a video, run the graph, check the masks, and map them back.
 
-This module runs only in an export's archive (see ``shipping.py``), where the script calls `answer`. Stored archives
-must run with later scripts, so those keep the methods of `Model` that are called here.
+This module runs only inside an export's archive (see ``shipping.py``), where the script calls `answer`. Stored archives
+must work with later scripts, so the methods of `Model` that are called here must keep their names.
 """
 
 import copy
@@ -19,44 +19,53 @@ from medvid.prediction.adapting.judging import MaskJudge
 from medvid.prediction.blocks import FrameBlock
 from medvid_core.box import Box
 from medvid_core.models.training_videos import QualityFit, Reading, ScannerForm, Span, VideoForm
-from medvid_deploy.export.predict import ASPECT, PLACES, Answers, classes, sample_frames
+from medvid_deploy.export.predict import ASPECT, FRAME_POSITIONS, Answers, classes, sample_frames
 from medvid_deploy.export.stand_ins import Array, Case, Source, find_crop, masks_of, read_images, without_masks
 
 
 def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Array], overlap: int) -> Answers:
-    """Return what ``predict`` answers, given the script's `Model`, its thinned data, and a way to read any frames."""
-    info = _describe(model)
+    """Return the same predictions as ``medvid-run predict``.
+
+    Args:
+        model: the script's `Model`.
+        data: the video's streams, subsampled to the frames that the model analyses.
+        read: returns the frames with the given indices in the original video.
+        overlap: the number of frames that neighbouring windows share.
+    """
+    info = _build_model_info(model)
     streams = {name: Source(kind, data[name].__getitem__) for name, kind in model.about["streams"].items()}
     streams["video"] = Source("image", read)
-    video: Any = Case(streams, len(data.get(PLACES, data["video"])), _measure_rate(data), float(data.get(ASPECT, 1)))
-    windows: Any = _Windows(model, data, video, overlap, model.about["batch_size"])
+    num_frames = len(data.get(FRAME_POSITIONS, data["video"]))
+    video: Any = Case(streams, num_frames, _measure_rate(data), float(data.get(ASPECT, 1)))
+    windows: Any = _OnnxWindows(model, data, video, overlap, model.about["batch_size"])
     masks = masks_of(info.outputs)
     preview = Preview(type(windows).segment, video, windows) if masks else None
     adaptation = adapt_video(info, video, preview) if info.form else Adaptation()
-    found = Answers({}, _sample_adapted(video, adaptation, info.clip_config()), adaptation.summary)
+    answers = Answers({}, _sample_adapted(video, adaptation, info.clip_config()), adaptation.summary)
     if preview:
         blocks = [
             block
-            for each in adaptation.stretches or [adaptation]
-            for block in preview.take_begun(each) or windows.with_adaptation(each).segment()
+            for segment in adaptation.stretches or [adaptation]
+            for block in preview.take_begun(segment) or windows.with_adaptation(segment).segment()
         ]
         maps = model.erase_lesions(masks.name, np.concatenate([block.probabilities for block in blocks]), data)
         if info.form.scanner:
             judge = MaskJudge(info, video)
             maps = judge.review(replace(blocks[0], frames=list(range(len(maps))), probabilities=maps)).probabilities
-            found = found._replace(doubt=judge.conclude().caution)
-        found.arrays[masks.name] = np.concatenate([_restore_masks(maps[block.frames], block) for block in blocks])
-    if others := without_masks(info.outputs):
-        stretches = adaptation.stretches if all(output.located for output in others) else ()
-        parts = [windows.with_adaptation(each).predict() for each in stretches or [adaptation]]
-        found.arrays.update({name: np.concatenate([part[name] for part in parts]) for name in parts[0]})
-    return found
+            answers = answers._replace(doubt=judge.conclude().caution)
+        answers.arrays[masks.name] = np.concatenate([_restore_masks(maps[block.frames], block) for block in blocks])
+    if other_outputs := without_masks(info.outputs):
+        segments = adaptation.stretches if all(output.located for output in other_outputs) else ()
+        per_segment = [windows.with_adaptation(segment).predict() for segment in segments or [adaptation]]
+        for name in per_segment[0]:
+            answers.arrays[name] = np.concatenate([predictions[name] for predictions in per_segment])
+    return answers
 
 
-def _describe(model: Any) -> Any:
-    """Return what the shipped modules read of a `ModelInfo`."""
+def _build_model_info(model: Any) -> Any:
+    """Return a substitute for `ModelInfo` with the fields that the archived modules read."""
     return SimpleNamespace(
-        **model.about["adapting"] | {"form": _read_form(model.about["adapting"]["form"])},
+        **model.about["adapting"] | {"form": _parse_training_statistics(model.about["adapting"]["form"])},
         size=tuple(model.clip["size"]),
         fan_crop=model.clip["fan_crop"],
         black_out=False,
@@ -68,8 +77,8 @@ def _describe(model: Any) -> Any:
     )
 
 
-def _read_form(data: Mapping[str, Any]) -> VideoForm:
-    """Undo `VideoForm.to_dict`. The export has checked the form already."""
+def _parse_training_statistics(data: Mapping[str, Any]) -> VideoForm:
+    """Invert `VideoForm.to_dict`. The data were validated during the export."""
     reading = Reading(**data["reading"]) if "reading" in data else None
     if not (scanner := data.get("scanner")):
         return VideoForm(reading)
@@ -78,10 +87,10 @@ def _read_form(data: Mapping[str, Any]) -> VideoForm:
 
 
 def _sample_adapted(video: Case, adaptation: Adaptation, clip: Any) -> Array:
-    """Return `sample_frames` of the adapted and cropped video. A model with a rate may not analyse these frames."""
+    """Return `sample_frames` of the normalised, cropped video. A model that subsamples may not analyse these frames."""
     source: Any = adaptation.streams.get("video", video.streams["video"])
     crop = None if adaptation.matrix else find_crop(Case({"video": source}, video.frames), clip)
-    frames: Any = _Frames(source, np.arange(video.frames), crop)
+    frames: Any = _LazyFrames(source, np.arange(video.frames), crop)
     return sample_frames(frames)
 
 
@@ -92,8 +101,8 @@ def _measure_rate(data: Mapping[str, Array]) -> float | None:
 
 
 @dataclass(frozen=True)
-class _Frames:
-    """Some frames of a stream, which are read and cropped when they are indexed, like those of an array."""
+class _LazyFrames:
+    """An array-like view of selected frames of a stream, which are read and cropped only when they are indexed."""
 
     source: Any
     numbers: Array
@@ -102,8 +111,8 @@ class _Frames:
     def __len__(self) -> int:
         return len(self.numbers)
 
-    def __getitem__(self, places: Sequence[int]) -> Array:
-        frames = read_images(self.source, self.numbers[places].tolist())
+    def __getitem__(self, positions: Sequence[int]) -> Array:
+        frames = read_images(self.source, self.numbers[positions].tolist())
         return np.moveaxis(self.crop.cut(np.moveaxis(frames, -1, 0)), 0, -1) if self.crop else frames
 
     @property
@@ -112,8 +121,13 @@ class _Frames:
 
 
 @dataclass(frozen=True)
-class _Windows:
-    """Runs the graph on a video under an adaptation. To a `Preview`, it is what medvid's `Windows` are."""
+class _OnnxWindows:
+    """Sliding-window inference with the ONNX graph. It replaces medvid's `Windows` in a `Preview`.
+
+    Attributes:
+        adaptation: the test-time normalisation that is applied to the video.
+        only: the first frames of the windows to run; empty for all windows.
+    """
 
     model: Any
     data: Mapping[str, Array]
@@ -123,7 +137,7 @@ class _Windows:
     adaptation: Adaptation = field(default_factory=Adaptation)
     only: tuple[int, ...] = ()
 
-    def with_adaptation(self, adaptation: Adaptation) -> _Windows:
+    def with_adaptation(self, adaptation: Adaptation) -> _OnnxWindows:
         return replace(self, adaptation=adaptation)
 
     def starts(self, frames: int) -> list[int]:
@@ -133,52 +147,63 @@ class _Windows:
     def prepare(self) -> tuple[dict[str, Any], Array]:
         """Return the data that the graph gets, and the affine map [3,3] from the video's pixels to the graph's."""
         data: dict[str, Any] = dict(self.data)
-        numbers = np.arange(len(self.adaptation.frames or data["video"]))
+        frame_indices = np.arange(len(self.adaptation.frames or data["video"]))
         if self.adaptation.frames and "time_s" in data:
             data["time_s"] = data["time_s"][self.adaptation.frames]
-        numbers = np.searchsorted(data[PLACES], numbers) if PLACES in data else numbers
+        frame_indices = (
+            np.searchsorted(data[FRAME_POSITIONS], frame_indices) if FRAME_POSITIONS in data else frame_indices
+        )
         sources: dict[str, Any] = {**self.video.streams, **self.adaptation.streams}
-        data |= {name: _Frames(source, numbers) for name, source in sources.items() if source.kind != "numbers"}
+        data |= {
+            name: _LazyFrames(source, frame_indices) for name, source in sources.items() if source.kind != "numbers"
+        }
         box = Box(0, 0, *data["video"].shape[1:3])
         if not self.adaptation.matrix:
-            analysed = Case({"video": Source("image", data["video"].__getitem__)}, len(numbers))
+            analysed = Case({"video": Source("image", data["video"].__getitem__)}, len(frame_indices))
             box = find_crop(analysed, SimpleNamespace(**self.model.clip)) or box
             data["video"] = replace(data["video"], crop=box)
         warp = np.array([*self.adaptation.matrix, (0, 0, 1)]) if self.adaptation.matrix else np.eye(3)
-        return data, _map_box(box, self.model.clip["size"]) @ warp
+        return data, _compute_crop_affine(box, self.model.clip["size"]) @ warp
 
     def segment(self) -> Iterator[FrameBlock]:
-        """Yield the probabilities of the masks. The first block has the frames of the first in ``predict``."""
+        """Yield mask probabilities in blocks. The first block covers the same frames as in ``medvid-run predict``."""
         data, affine = self.prepare()
         model = self._configure(of_masks=True, has_stage=not self.only)
         (output,) = model.about["outputs"]
-        count = len(data["video"])
+        num_frames = len(data["video"])
         if self.only:
             steps = model.clip["stride"] * np.arange(model.clip["frames"])
             with np.errstate(invalid="ignore"):  # the other frames are NaN
                 maps = model.joined(data, [output], [start + steps for start in self.only])[output["name"]]
-            parts = [np.flatnonzero(~np.isnan(maps[:, 0, 0, 0]))]
+            index_blocks = [np.flatnonzero(~np.isnan(maps[:, 0, 0, 0]))]
         else:
             maps = model.run_network(data, self.overlap)[output["name"]]
-            together = 1 if output["one_pass"] and not self.overlap else self.batch_size
-            later_starts = [start for start in self.starts(count)[together::together] if start > 0]
-            parts = np.split(np.arange(count), later_starts[:1])
-        for part in parts:
-            fields: Any = maps[part], affine, self.data["video"].shape[1:3]
-            yield FrameBlock((self.adaptation.frames.start + part).tolist(), *fields, adaptation=self.adaptation)
+            windows_per_block = 1 if output["one_pass"] and not self.overlap else self.batch_size
+            later_starts = [
+                start for start in self.starts(num_frames)[windows_per_block::windows_per_block] if start > 0
+            ]
+            index_blocks = np.split(np.arange(num_frames), later_starts[:1])
+        for indices in index_blocks:
+            fields: Any = maps[indices], affine, self.data["video"].shape[1:3]
+            yield FrameBlock((self.adaptation.frames.start + indices).tolist(), *fields, adaptation=self.adaptation)
 
     def predict(self) -> dict[str, Array]:
         """Return the outputs other than masks; points in the pixels of the video."""
         data, affine = self.prepare()
         model = self._configure(of_masks=False)
-        found: dict[str, Array] = model.run_network(data, self.overlap)
-        back = np.linalg.inv(affine) @ _map_box(Box(0, 0, *data["video"].shape[1:3]), model.clip["size"])
+        predictions: dict[str, Array] = model.run_network(data, self.overlap)
+        to_video_pixels = np.linalg.inv(affine) @ _compute_crop_affine(
+            Box(0, 0, *data["video"].shape[1:3]), model.clip["size"]
+        )
         for name in (output["name"] for output in model.about["outputs"] if output["positions"]):
-            found[name] = found[name] @ back[:2, :2].T + back[:2, 2]
-        return found
+            predictions[name] = predictions[name] @ to_video_pixels[:2, :2].T + to_video_pixels[:2, 2]
+        return predictions
 
     def _configure(self, of_masks: bool, has_stage: bool = True) -> Any:
-        """Return the model with only its masks or only its other outputs. Without its stage, it sees single frames."""
+        """Return a copy of the model with only its masks, or only its other outputs.
+
+        Without ``has_stage``, a model with temporal refinement is run on single frames.
+        """
         model = copy.copy(self.model)
         outputs = [output for output in model.about["outputs"] if (output["of"] == "pixel") == of_masks]
         model.about = model.about | {"outputs": outputs}
@@ -189,11 +214,13 @@ class _Windows:
         return model
 
 
-def _map_box(box: Box, size: Sequence[int]) -> Array:
+def _compute_crop_affine(box: Box, size: Sequence[int]) -> Array:
     """Return the affine map [3,3] of pixels (x, y, 1) when a box is cut out, and resized to a height and width."""
-    down = size[0] / box.height
-    across = size[1] / box.width
-    return np.array([(across, 0, across * (0.5 - box.left) - 0.5), (0, down, down * (0.5 - box.top) - 0.5), (0, 0, 1)])
+    scale_y = size[0] / box.height
+    scale_x = size[1] / box.width
+    return np.array(
+        [(scale_x, 0, scale_x * (0.5 - box.left) - 0.5), (0, scale_y, scale_y * (0.5 - box.top) - 0.5), (0, 0, 1)]
+    )
 
 
 def _restore_masks(maps: Array, block: Any) -> Array:
@@ -203,20 +230,20 @@ def _restore_masks(maps: Array, block: Any) -> Array:
     corners = np.rint(corners[:, 1::-1] + 0.5).astype(int).clip(0, block.source_size)
     box = Box(*corners.min(0), *np.ptp(corners, axis=0).clip(1))
     size = np.rint(box[2:] * np.linalg.norm(block.affine[:2, 1::-1], axis=0)).clip(1).astype(int).tolist()
-    upright = _map_box(box, size)
-    grid = (block.affine @ np.linalg.inv(upright))[:2]
+    to_upright = _compute_crop_affine(box, size)
+    grid = (block.affine @ np.linalg.inv(to_upright))[:2]
 
     def resample(plane: Array, method: int, border: int) -> Array:
         return cv2.warpAffine(plane, grid, size[::-1], flags=method | cv2.WARP_INVERSE_MAP, borderMode=border)
 
-    is_seen = resample(np.ones(maps.shape[2:], np.uint8), cv2.INTER_NEAREST, cv2.BORDER_CONSTANT)
+    is_visible = resample(np.ones(maps.shape[2:], np.uint8), cv2.INTER_NEAREST, cv2.BORDER_CONSTANT)
     if block.adaptation.outline:
-        corners = np.array([(x, y, 1) for x, y in block.adaptation.outline]) @ upright[:2].T
-        is_seen &= cv2.fillPoly(np.zeros_like(is_seen), [np.rint(corners).astype(np.int32)], (1,))
-    maps = np.array([[resample(plane, cv2.INTER_LINEAR, cv2.BORDER_REPLICATE) for plane in each] for each in maps])
-    maps *= is_seen
+        corners = np.array([(x, y, 1) for x, y in block.adaptation.outline]) @ to_upright[:2].T
+        is_visible &= cv2.fillPoly(np.zeros_like(is_visible), [np.rint(corners).astype(np.int32)], (1,))
+    maps = np.array([[resample(plane, cv2.INTER_LINEAR, cv2.BORDER_REPLICATE) for plane in frame] for frame in maps])
+    maps *= is_visible
     if maps.shape[1] > 1:
-        maps[:, 0, is_seen == 0] = 1
+        maps[:, 0, is_visible == 0] = 1
     masks = np.zeros((len(maps), *block.source_size), np.uint8)
     box.cut(masks)[:] = classes(maps, (box.height, box.width))
     return masks

@@ -26,7 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``export``."""
+    """Run the command ``export``."""
     export_model(arguments.run_or_file, arguments.out, arguments.tolerance)
 
 
@@ -37,22 +37,24 @@ def export_model(run_or_file: Path, out: Path, tolerance: float = TOLERANCE) -> 
 
     predictor = Predictor.load(run_or_file, device="cpu")
     print(f"model    {predictor.info.name}: converting and checking may take minutes", flush=True)
-    done = export(predictor.model, out, tolerance)
-    most = done.about["most_frames"]
-    limit = f", up to {most} frames" if most and isinstance(done.shape[1], str) else ""
+    exported = export(predictor.model, out, tolerance)
+    max_frames = exported.about["most_frames"]
+    limit = f", up to {max_frames} frames" if max_frames and isinstance(exported.shape[1], str) else ""
     files = sorted(out.glob("*.onnx*"))
-    print(f"input    video [{', '.join(map(str, done.shape))}]{limit}")
-    print(f"graph    within {done.graph_difference:.1e} of PyTorch at {', '.join(map(str, done.lengths))} frames")
-    print(f"script   within {done.script_difference:.1e} of medvid-run predict on a synthetic video")
-    needs = ["The script needs OpenCV: pip install opencv-python-headless"] if done.about["adapting"] else []
-    if done.about["preparation"]:
-        needs.append(f"{done.about['preparation']} The script takes only such videos, and needs --prepared.")
-    for note in (*done.fixed, *needs, *done.about["notes"], *predictor.unused_calibrations()):
+    print(f"input    video [{', '.join(map(str, exported.shape))}]{limit}")
+    print(
+        f"graph    within {exported.graph_difference:.1e} of PyTorch at {', '.join(map(str, exported.lengths))} frames"
+    )
+    print(f"script   within {exported.script_difference:.1e} of medvid-run predict on a synthetic video")
+    requirements = ["The script needs OpenCV: pip install opencv-python-headless"] if exported.about["adapting"] else []
+    if exported.about["preparation"]:
+        requirements.append(f"{exported.about['preparation']} The script takes only such videos, and needs --prepared.")
+    for note in (*exported.fixed, *requirements, *exported.about["notes"], *predictor.unused_calibrations()):
         print(f"note     {note}")
-    for caution in done.about["cautions"]:
+    for caution in exported.about["cautions"]:
         print(f"caution  {caution}")
-    if terms := done.about["weights"].get("terms"):
-        print(f"terms    the file builds on other weights ({done.about['weights']['name']}): {terms}")
+    if terms := exported.about["weights"].get("terms"):
+        print(f"terms    the file builds on other weights ({exported.about['weights']['name']}): {terms}")
     print(f"output   {' and '.join(map(str, files))}, {sum(file.stat().st_size for file in files) / 1e6:.1f} MB")
     print(f"use      python {quoted(out / SCRIPT)} clip.mp4")
     print("         Without PyAV, give frames.npy in place of the video. Its frames must be upright and RGB.")

@@ -1,4 +1,4 @@
-"""A synthetic video for a model, and what medvid answers for it: the standard that an export has to meet."""
+"""Golden test data: a synthetic video, and medvid's predictions for it, which an export must reproduce."""
 
 import copy
 from collections.abc import Sequence
@@ -23,67 +23,73 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
 
 
-class _Uncached(ClipPlan):
-    """A plan that leaves the user's cache of features alone."""
+class _UncachedClipPlan(ClipPlan):
+    """A clip plan that neither reads nor writes the user's feature cache."""
 
     def adapt_to(self, network: object) -> ClipPlan:
         return self
 
 
-def on_cpu(model: nn.Module | Predictor) -> Predictor:
-    """Set a model up as it is exported: on the CPU, in evaluation mode. An earlier result is returned as it is."""
+def load_cpu_predictor(model: nn.Module | Predictor) -> Predictor:
+    """Return a predictor on the CPU and in evaluation mode, as it is exported. A predictor is returned unchanged."""
     return model if isinstance(model, Predictor) else Predictor.load(model, device="cpu", trained=True)
 
 
-def has_stage(predictor: Predictor) -> bool:
-    """Whether a temporal stage follows the model's videos, in place of windows."""
+def has_temporal_stage(predictor: Predictor) -> bool:
+    """Return whether the model uses temporal refinement over the video, instead of blending sliding windows."""
     return predictor.abilities.temporal_stage is not None and predictor.info.blend == "mean"
 
 
 def has_decoder(predictor: Predictor) -> bool:
-    """Whether the model's answer for a frame rests on the whole recording, so that no windows can give it."""
+    """Return whether a frame's prediction depends on the whole recording, so that windows cannot compute it."""
     return predictor.abilities.revises_answers
 
 
 def read_coloured(source: Source, frames: Sequence[int]) -> Array:
-    """Draw a moving disc with other noise in each colour, uint8 [T,H,W,3]."""
+    """Render a moving disc with different noise in each colour channel, uint8 [T,H,W,3]."""
     noise = [np.random.default_rng(frame).integers(0, (90, 60, 30), (*source.options.size, 3)) for frame in frames]
     return (samples.read_video(source, frames)[..., None] + np.array(noise)).astype(np.uint8)
 
 
 def golden_case(info: ModelInfo, frames: int = 0, scene: int = 0) -> Case:
-    """Return a drawn video with the streams that a model reads; one that cannot be drawn is taken to be one number.
+    """Return a synthetic video with a model's input streams. A stream that cannot be rendered becomes one number.
 
-    Unless the model frames its videos itself, they need resizing. By default they need several windows, too. A model
-    with a rate analyses two in three frames, however low that rate is.
+    The frames need resizing, unless the model crops and resizes them itself. By default, the video is longer than one
+    window. For a model with a fixed analysis rate, the frame rate is chosen so that it analyses two in three frames.
     """
     height, width = info.size
     size = info.size if info.spec.framing else (height + height // 3, width - width // 8)
-    unused = OutputSpec(name="", task="classification", classes=("a", "b"))
-    analysed = info.stride * info.frames + 2
-    case = samples.make_case(scene, frames or (3 * analysed // 2 if info.rate else analysed), size, unused)
+    dummy_output = OutputSpec(name="", task="classification", classes=("a", "b"))
+    num_analysed = info.stride * info.frames + 2
+    case = samples.make_case(
+        scene, frames or (3 * num_analysed // 2 if info.rate else num_analysed), size, dummy_output
+    )
     case = replace(case, fps=1.5 * info.rate) if info.rate else case
-    drawn = {name: case.streams[name] for name in samples.DRAWN_STREAMS}
-    drawn["video"] = replace(case.streams["video"], reader=f"{__name__}:read_coloured")
-    number = Source(reader="", kind="numbers", options=(0.5 + scene,))
-    streams = {name: drawn.get(name, number) for name in ("video", *info.clip.streams)}
+    rendered_streams = {name: case.streams[name] for name in samples.DRAWN_STREAMS}
+    rendered_streams["video"] = replace(case.streams["video"], reader=f"{__name__}:read_coloured")
+    scalar_stream = Source(reader="", kind="numbers", options=(0.5 + scene,))
+    streams = {name: rendered_streams.get(name, scalar_stream) for name in ("video", *info.clip.streams)}
     return replace(case, streams=streams, targets={}, labelled=(), model_labelled=())
 
 
 def arrays(case: Case) -> dict[str, Array]:
     """Return a video's streams and times as the exported script takes them."""
     frames = list(range(case.frames))
-    found = {"time_s": case.times_of(np.array(frames))}
+    stream_arrays = {"time_s": case.times_of(np.array(frames))}
     for name, source in case.streams.items():
         read = read_images if source.kind == "image" else read_stream
-        found[name] = read(source, frames)[:, 0] if source.kind == "mask" else read(source, frames)
-    return found
+        stream_arrays[name] = read(source, frames)[:, 0] if source.kind == "mask" else read(source, frames)
+    return stream_arrays
 
 
-def graph_inputs(info: ModelInfo, clips: int, frames: int) -> dict[str, Tensor]:
-    """Return a batch of different clips with all that a graph may read; of several clips, the last is padded."""
-    plan = ClipPlan(info.clip_config(frames=frames, stride=1, fan_crop="none"), info.clip)
-    cases = [golden_case(info, max(1, frames - (0 < scene == clips - 1)), scene) for scene in range(clips)]
+def make_graph_inputs(info: ModelInfo, num_clips: int, num_frames: int) -> dict[str, Tensor]:
+    """Return a batch of different clips with every input that a graph may read. Of several, the last is padded."""
+    plan = ClipPlan(info.clip_config(frames=num_frames, stride=1, fan_crop="none"), info.clip)
+    cases = []
+    for scene in range(num_clips):
+        is_padded = scene > 0 and scene == num_clips - 1
+        length = num_frames - 1 if is_padded else num_frames
+        cases.append(golden_case(info, max(1, length), scene))
     batch = collate([plan.read(case, *plan.window(case), masks=False) for case in cases])
     return {name: cast(Any, batch)[name] for name in (*cases[0].streams, "frame_real", "time_s")}
 
@@ -91,37 +97,39 @@ def graph_inputs(info: ModelInfo, clips: int, frames: int) -> dict[str, Tensor]:
 def answers(model: nn.Module | Predictor, case: Case, overlap: int) -> dict[str, Array]:
     """Return what ``predict clip.adapt=false`` computes without any crop; masks as probabilities [N,K,h,w].
 
-    No lesion is erased, since that would hide the network's answer, and rounding could decide it.
+    No lesion is erased, since that would hide the network's output, and could depend on rounding.
     """
-    predictor = on_cpu(model)
+    predictor = load_cpu_predictor(model)
     with_all_lesions = copy.copy(predictor.model)
     with_all_lesions.medvid = replace(predictor.info, lesions={})  # type: ignore[assignment]
     predictor = replace(predictor, model=with_all_lesions)
     info = predictor.info
-    clip = info.clip_config(fan_crop="none", overlap=0 if has_stage(predictor) else overlap, adapt=False)
-    windows = Windows(_Uncached(clip, info.clip), 1, predictor.device)
-    found = predictor.answers(case, windows)
+    clip = info.clip_config(fan_crop="none", overlap=0 if has_temporal_stage(predictor) else overlap, adapt=False)
+    windows = Windows(_UncachedClipPlan(clip, info.clip), 1, predictor.device)
+    outputs = predictor.answers(case, windows)
     if (masks := masks_of(info.outputs)) is not None:
-        found[masks.name] = torch.cat([block.probabilities.cpu() for block in predictor.masks(case, windows)])
-    return {name: found[name].numpy() for name in _name_arrays(info)}
+        outputs[masks.name] = torch.cat([block.probabilities.cpu() for block in predictor.masks(case, windows)])
+    return {name: outputs[name].numpy() for name in _list_array_names(info)}
 
 
-def predict_as_usual(predictor: Predictor, case: Case, overlap: int) -> dict[str, Array]:
-    """Return what ``predict`` answers for a prepared video, as the script writes it.
+def compute_reference_predictions(predictor: Predictor, case: Case, overlap: int) -> dict[str, Array]:
+    """Return the result of ``medvid-run predict`` for a prepared video, in the format that the script writes.
 
-    It is empty for a model that frames its videos itself: the user does that, and `answers` covers the rest.
+    It is empty for a model with its own cropping and resizing: the user does that, and `answers` covers the rest.
     """
     info = predictor.info
     if info.spec.framing:
         return {}
-    clip = info.clip_config(overlap=0 if has_stage(predictor) else overlap)
+    clip = info.clip_config(overlap=0 if has_temporal_stage(predictor) else overlap)
     if info.fan_crop == "mask":  # the user crops, and gives --prepared
         clip = replace(clip, fan_crop="none")
-    found = predictor.predict(case, Windows(_Uncached(clip, info.clip), predictor.BATCH_SIZE, predictor.device))
-    values = dict(found.scored.predicted) if found.scored else {}
-    return {name: np.asarray(values.get(name, found.masks)) for name in _name_arrays(info)}
+    prediction = predictor.predict(
+        case, Windows(_UncachedClipPlan(clip, info.clip), predictor.BATCH_SIZE, predictor.device)
+    )
+    values = dict(prediction.scored.predicted) if prediction.scored else {}
+    return {name: np.asarray(values.get(name, prediction.masks)) for name in _list_array_names(info)}
 
 
-def _name_arrays(info: ModelInfo) -> list[str]:
+def _list_array_names(info: ModelInfo) -> list[str]:
     """Return the names of the arrays that the script computes."""
     return [*(output.name for output in info.outputs), *(name + WEIGHTED for name in info.class_weights)]

@@ -22,27 +22,27 @@ from medvid.prediction.predictor import Predictor
 from medvid_core.errors import MedvidError
 from medvid_core.models.build import describe
 from medvid_core.tasks import task_of
-from medvid_deploy.export.golden import on_cpu
+from medvid_deploy.export.golden import load_cpu_predictor
 
 OPSET = 20
 
 RAW = "/raw"
-"""After an output's name: its value before the activation, such as logits."""
+"""Suffix of an output's name for its value before the activation, such as logits."""
 
 _op: Any = opset20
 _EXACT_SIGMOIDS = {
     torch.ops.aten.sigmoid.default: lambda x: _op.Reciprocal(_op.Add(_op.Exp(_op.Neg(x)), 1.0)),
     torch.ops.aten.log_sigmoid.default: lambda x: _op.Neg(_op.Softplus(_op.Neg(x))),
 }
-"""onnxruntime's own sigmoid gives 0 for less than 1e-7, which a calibration or a logarithm brings to light."""
+"""onnxruntime's sigmoid rounds values below 1e-7 to 0, which matters after a calibration or a logarithm."""
 
 
 class ExportError(MedvidError):
-    """A model that cannot be exported, or whose export gives other answers."""
+    """A model cannot be exported, or its export gives different predictions."""
 
 
 class Graph(nn.Module):
-    """What is exported: a model with its activations; for an ensemble, the mean over its models.
+    """The module that is exported: a model with its output activations; for an ensemble, the mean over its members.
 
     Attributes:
         names: of the outputs, each followed by its `RAW` value, whose differences no saturated activation hides.
@@ -50,50 +50,57 @@ class Graph(nn.Module):
 
     def __init__(self, model: nn.Module | Predictor) -> None:
         super().__init__()
-        predictor = on_cpu(model)
+        predictor = load_cpu_predictor(model)
         self.members = nn.ModuleList(predictor.members)
         self.tasks = {output.name: task_of(output) for output in predictor.info.outputs}
         self.infos = [describe(member) for member in self.members]
         self.names = [name + ending for name in self.tasks for ending in ("", RAW)]
         # the script applies a calibration that all models share; the graph applies those that differ
-        own = [() if predictor.info.calibration else describe(member).calibration for member in self.members]
-        self.fits = [{fit.output: fit for fit in fits} for fits in own]
+        member_calibrations = [
+            () if predictor.info.calibration else describe(member).calibration for member in self.members
+        ]
+        self.fits = [{fit.output: fit for fit in fits} for fits in member_calibrations]
         self.eval()
 
     def forward(self, batch: dict[str, Tensor]) -> list[Tensor]:
         """Return the outputs in the order of `names`."""
-        each, found = self._run_members(batch), []
+        member_outputs = self._run_members(batch)
+        results = []
         for name, task in self.tasks.items():
-            raw = [outputs[name].float() for outputs in each]
-            for number, fits in enumerate(self.fits):
+            raw = [outputs[name].float() for outputs in member_outputs]
+            for index, fits in enumerate(self.fits):
                 if fit := fits.get(name):
-                    value = raw[number]
-                    raw[number] = value * value.new_tensor(fit.slope) + value.new_tensor(fit.intercept)
+                    value = raw[index]
+                    raw[index] = value * value.new_tensor(fit.slope) + value.new_tensor(fit.intercept)
             activated = [task.adapt_to(info).activate(value) for info, value in zip(self.infos, raw, strict=True)]
             for values in (activated, raw):
-                found.append(torch.stack(values).mean(0) if len(values) > 1 else values[0].clone())
-        return found
+                results.append(torch.stack(values).mean(0) if len(values) > 1 else values[0].clone())
+        return results
 
     def _run_members(self, batch: dict[str, Tensor]) -> list[dict[str, Tensor]]:
         return [member(dict(batch)) for member in self.members]
 
 
-def convert(graph: Graph, batch: dict[str, Tensor], free: Mapping[str, tuple[int, ...]]) -> torch.onnx.ONNXProgram:
-    """Trace a graph on a batch; ``free`` names the axes of each input that may vary, if the network lets them.
+def convert(
+    graph: Graph, batch: dict[str, Tensor], dynamic_axes: Mapping[str, tuple[int, ...]]
+) -> torch.onnx.ONNXProgram:
+    """Trace a graph on a batch. ``dynamic_axes`` lists each input's axes that may vary, if the network allows it.
 
     Raises:
-        ExportError: the reason why it cannot be done.
+        ExportError: the conversion failed.
     """
-    table = find_abilities(graph).collect_onnx_translations()  # a graph may hold only a part of the model
+    translations = find_abilities(graph).collect_onnx_translations()  # a graph may hold only a part of the model
     try:
-        with quiet(), torch.no_grad():
+        with silence_exporter(), torch.no_grad():
             program = torch.onnx.export(
                 graph,
                 kwargs={"batch": batch},
                 input_names=list(batch),
                 output_names=graph.names,
-                dynamic_shapes={"batch": {name: dict.fromkeys(free[name], torch.export.Dim.AUTO) for name in batch}},
-                custom_translation_table=_EXACT_SIGMOIDS | table,
+                dynamic_shapes={
+                    "batch": {name: dict.fromkeys(dynamic_axes[name], torch.export.Dim.AUTO) for name in batch}
+                },
+                custom_translation_table=_EXACT_SIGMOIDS | translations,
                 opset_version=OPSET,
                 optimize=False,
                 verbose=False,
@@ -101,14 +108,14 @@ def convert(graph: Graph, batch: dict[str, Tensor], free: Mapping[str, tuple[int
             assert program is not None
             _optimise(program)
     except Exception as error:
-        raise ExportError(reason(error)) from error
-    _spell_out_softmax(program.model)
-    _tidy(program)
+        raise ExportError(explain_export_error(error)) from error
+    _decompose_softmax(program.model)
+    _clean_up_graph(program)
     return program
 
 
 def _optimise(program: torch.onnx.ONNXProgram) -> None:
-    """Run onnxscript's optimiser, but hide from it the arithmetic that it would take for ``+ 0`` or ``* 1``."""
+    """Run onnxscript's optimiser, but hide the operations that it would wrongly remove as ``+ 0`` or ``* 1``."""
     optimizer.inline(program.model)
     optimizer.fold_constants(program.model, onnx_shape_inference=True)
     arithmetic = (node for node in program.model.graph.all_nodes() if node.op_type in ("Add", "Sub", "Mul", "Div"))
@@ -126,25 +133,25 @@ def _is_almost_neutral(value: ir.Value | None) -> bool:
     return any(0 < abs(value.const_value.numpy().item() - neutral) < 1e-4 for neutral in (0, 1))
 
 
-def _spell_out_softmax(model: ir.Model) -> None:
-    """Write a softmax over the classes of maps as its formula; onnxruntime would work through it pixel by pixel."""
+def _decompose_softmax(model: ir.Model) -> None:
+    """Replace a per-pixel softmax by elementary operators, since onnxruntime would compute it pixel by pixel."""
 
     def softmax(op: Any, x: ir.Value, axis: ir.Attr) -> Any:
         return op.Softmax(x, axis=axis)
 
-    def of_maps(context: object, x: ir.Value, axis: ir.Attr) -> bool:
+    def is_over_maps(context: object, x: ir.Value, axis: ir.Attr) -> bool:
         return x.shape is not None and axis.as_int() % len(x.shape) < len(x.shape) - 2
 
-    def formula(op: Any, x: ir.Value, axis: ir.Attr) -> Any:
+    def decomposed_softmax(op: Any, x: ir.Value, axis: ir.Attr) -> Any:
         axes = op.Constant(value_ints=[axis.as_int()])
         powers = op.Exp(op.Sub(x, op.ReduceMax(x, axes)))
         return op.Div(powers, op.ReduceSum(powers, axes))
 
-    pattern.RewriteRule(softmax, formula, of_maps).apply_to_model(model)
+    pattern.RewriteRule(softmax, decomposed_softmax, is_over_maps).apply_to_model(model)
 
 
-def _tidy(program: torch.onnx.ONNXProgram) -> None:
-    """Name the free axes; drop unused inputs, and the exporter's notes, which hold stack traces with paths."""
+def _clean_up_graph(program: torch.onnx.ONNXProgram) -> None:
+    """Name the dynamic axes, and drop unused inputs and the exporter's annotations (stack traces with local paths)."""
     model = program.model
     axes = zip(model.graph.inputs[0].shape or (), ("batch", "frames"), strict=False)
     names = {str(axis): name for axis, name in axes if not isinstance(axis, int)}
@@ -152,15 +159,15 @@ def _tidy(program: torch.onnx.ONNXProgram) -> None:
         model.graph.inputs.remove(unused)
     for graph in model.graphs():
         values = [*graph.inputs, *graph.initializers.values(), *(value for node in graph for value in node.outputs)]
-        for part in (graph, *graph, *values):
-            part.metadata_props.clear()
-            part.doc_string = None
+        for element in (graph, *graph, *values):
+            element.metadata_props.clear()
+            element.doc_string = None
         for value in values:
             if value.shape is not None:
                 value.shape = ir.Shape([names.get(str(axis), axis) for axis in value.shape])
 
 
-def longest(program: torch.onnx.ONNXProgram) -> int | None:
+def find_max_frames(program: torch.onnx.ONNXProgram) -> int | None:
     """Return the most frames for which the traced code holds; None if there is no limit."""
     exported = program.exported_program
     assert exported is not None
@@ -172,7 +179,7 @@ def longest(program: torch.onnx.ONNXProgram) -> int | None:
     return int(limit) if limit.is_Integer and limit < 2**20 else None  # higher limits are those of kernels
 
 
-def reason(error: BaseException) -> str:
+def explain_export_error(error: BaseException) -> str:
     """Return the cause of an exporter's error in one sentence."""
     while error.__cause__ is not None:
         error = error.__cause__
@@ -192,9 +199,9 @@ def reason(error: BaseException) -> str:
 
 
 @contextlib.contextmanager
-def quiet() -> Iterator[None]:
+def silence_exporter() -> Iterator[None]:
     """Hide the exporter's warnings, logs and printed graphs."""
-    before = logging.root.manager.disable
+    previous_level = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
     try:
         with (
@@ -204,4 +211,4 @@ def quiet() -> Iterator[None]:
         ):
             yield
     finally:
-        logging.disable(before)
+        logging.disable(previous_level)

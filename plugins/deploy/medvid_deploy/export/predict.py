@@ -44,30 +44,39 @@ Array = np.ndarray[Any, Any]
 FORMAT = 4
 """Version of the metadata. This script reads all versions up to it."""
 
-ENCODER, ENCODED, CHUNK = "encoder.onnx", "encoded", 8
-"""If the encoder is a graph of its own: its file, its output, and the number of new frames that it gets at a time."""
+ENCODER = "encoder.onnx"
+"""The encoder's file, if it is a separate graph."""
 
-FOLLOWING, USUAL_FPS = "following.py", 25.0
-"""The module that follows lesions through a video, and the frame rate that it is given if none is known."""
+ENCODED = "encoded"
+"""The name of that graph's output."""
 
-PLACES = "frame/places"
-"""In data that hold only the analysed frames: where each frame of the video lies among them, [N]."""
+CHUNK = 8
+"""The number of new frames that the encoder gets at a time."""
+
+FOLLOWING = "following.py"
+"""The module that tracks lesions through a video."""
+
+DEFAULT_FPS = 25.0
+"""The frame rate for tracking lesions if the video's is unknown."""
+
+FRAME_POSITIONS = "frame/places"
+"""Key in subsampled data: the fractional position of each original frame among the analysed frames, [N]."""
 
 ASPECT = "pixel/aspect"
-"""In data from a video file with oblong pixels: their width over their height."""
+"""Key in data from a video file with non-square pixels: their width over their height."""
 
 WEIGHTED = ":weighted"
-"""After the name of an output that was trained with class weights: its probabilities before they are corrected."""
+"""Suffix of an output that was trained with class weights, for its probabilities before they are corrected."""
 
 ARCHIVE = "adapting.zip"
-"""The copies of medvid's own modules that adapt a video and judge its masks."""
+"""The archive with copies of medvid's modules for test-time normalisation and mask quality checks."""
 
-_OTHER_PIXELS = 0.01
-"""The share of pixels whose class may differ in a check: where two classes are equally likely, rounding decides."""
+_MAX_MISMATCHED_PIXEL_FRACTION = 0.01
+"""The fraction of pixels whose class may differ in a check: where two classes are equally likely, rounding decides."""
 
 
 class Answers(NamedTuple):
-    """What a model says about a video.
+    """A model's predictions for one video.
 
     Attributes:
         arrays: each output, as in answers.npz.
@@ -85,20 +94,20 @@ class Answers(NamedTuple):
 
 
 @functools.lru_cache(maxsize=16)
-def taps(old: int, new: int, antialias: bool) -> Array:
+def compute_resize_weights(old_size: int, new_size: int, antialias: bool) -> Array:
     """Return the weights [new,old] of bilinear resizing along one axis."""
-    scale = old / new
-    distance = np.abs(np.arange(old) + 0.5 - scale * (np.arange(new)[:, None] + 0.5))
+    scale = old_size / new_size
+    distance = np.abs(np.arange(old_size) + 0.5 - scale * (np.arange(new_size)[:, None] + 0.5))
     weights = np.maximum(0, 1 - distance / (max(scale, 1) if antialias else 1))
     return np.asarray(weights / weights.sum(1, keepdims=True))
 
 
 def resize(images: Array, size: tuple[int, ...], antialias: bool = True) -> Array:
     """Resize [...,H,W] to float32; uint8 is rounded as by PyTorch, which uses 16-bit weights, the width first."""
-    rounded = images.dtype == np.uint8
-    for new in size[::-1]:
-        weights = taps(images.shape[-1], new, antialias).T
-        if rounded:
+    is_uint8 = images.dtype == np.uint8
+    for new_size in size[::-1]:
+        weights = compute_resize_weights(images.shape[-1], new_size, antialias).T
+        if is_uint8:
             unit = 2.0 ** max(bits for bits in range(23) if weights.max() * 2**bits + 0.5 < 2**15)
             images = np.floor(images @ np.floor(weights * unit + 0.5) / unit + 0.5).clip(0, 255)
         else:
@@ -107,24 +116,31 @@ def resize(images: Array, size: tuple[int, ...], antialias: bool = True) -> Arra
     return images.astype(np.float32)
 
 
-def difference(found: Array, wanted: Array) -> float:
+def difference(actual: Array, expected: Array) -> float:
     """Return the largest difference; relative to the largest value, if that is above 1. NaN counts as infinite."""
-    if found.shape != wanted.shape or not (np.isfinite(found).all() and np.isfinite(wanted).all()):
+    if actual.shape != expected.shape or not (np.isfinite(actual).all() and np.isfinite(expected).all()):
         return np.inf
-    return float(np.abs(found - wanted).max() / max(1, np.abs(wanted).max()))
+    return float(np.abs(actual - expected).max() / max(1, np.abs(expected).max()))
 
 
 def sample_frames(video: Array) -> Array:
-    """Return the three frames by which a video is compared with the training pictures."""
+    """Return the three frames that are used to compare a video with the training images."""
     return video[sorted({len(video) * sixths // 6 for sixths in (1, 3, 5)})]
 
 
 def statistics(video: Array) -> dict[str, Array]:
-    """Describe three frames of a video, uint8 [N,H,W,3] or [N,H,W], as medvid described the training pictures."""
+    """Return appearance statistics of a video, uint8 [N,H,W,3] or [N,H,W], for out-of-distribution detection.
+
+    They are computed on three frames, in the same way as medvid computed them for the training images.
+    """
     frames = sample_frames(video)
-    r, g, b = resize(np.moveaxis(frames, -1, 0) if frames.ndim == 4 else np.stack([frames] * 3), (64, 64)) / 255
-    grey, red, yellow = 0.299 * r + 0.587 * g + 0.114 * b, r - g, (r + g) / 2 - b
-    level, texture = (grey - grey.mean()) / (grey.std() + 0.02), []
+    channels = np.moveaxis(frames, -1, 0) if frames.ndim == 4 else np.stack([frames] * 3)
+    r, g, b = resize(channels, (64, 64)) / 255
+    grey = 0.299 * r + 0.587 * g + 0.114 * b  # luma of ITU-R BT.601
+    red = r - g  # the two opponent colour channels
+    yellow = (r + g) / 2 - b
+    level = (grey - grey.mean()) / (grey.std() + 0.02)  # the finest level of an image pyramid
+    texture = []
     for side in (32, 16, 8, 4):
         texture += [np.abs(np.diff(level, axis=axis)).mean() for axis in (1, 2)]
         level = level.reshape(-1, side, 2, side, 2).mean((2, 4))
@@ -151,14 +167,18 @@ def require_frames(video: Array) -> None:
 
 
 def count_ticks(elapsed_s: Array | float, rate: float) -> Array:
-    """Return the tick of 1 / rate seconds in which each frame lies. It may be a little early, since times jitter."""
+    """Return the index of each frame's interval ("tick") of 1 / rate seconds.
+
+    A frame just before a tick is counted in it, since time stamps jitter.
+    """
     return np.asarray(np.floor(elapsed_s * rate + min(0.0149 * rate, 0.449)))
 
 
 def blend_passes(probabilities: Array, stride: int, follows_stream: bool = False) -> Array:
-    """Average [N,K] over one stride around each frame near which the class changes more than once.
+    """Remove flicker from probabilities [N,K]: average over one stride where the class changes more than once nearby.
 
-    With ``follows_stream``, the first pass takes the place of the mean, since a stream makes only that one.
+    With a stride above 1, neighbouring frames come from different passes through the video, which may disagree. With
+    ``follows_stream``, the first pass is used instead of the mean, since live streaming makes only that pass.
     """
     padded = np.pad(probabilities, ((stride // 2, stride // 2), (0, 0)), "edge")
     means: Array = np.lib.stride_tricks.sliding_window_view(padded, stride, 0).mean(-1)
@@ -172,15 +192,15 @@ def blend_passes(probabilities: Array, stride: int, follows_stream: bool = False
 
 
 def gather_peaks(probabilities: Array) -> Array:
-    """Gather the probability of each peak in [N,K] on its median frame. Class 0 is the background."""
+    """Concentrate the probability mass of each peak in [N,K] on its median frame. Class 0 is the background."""
     gathered = np.zeros_like(probabilities)
-    for curve, found in zip(probabilities.T[1:], gathered.T[1:], strict=True):
+    for curve, gathered_curve in zip(probabilities.T[1:], gathered.T[1:], strict=True):
         highest_nearby = np.lib.stride_tricks.sliding_window_view(np.pad(curve, 4), 9).max(1)
         is_high = curve > np.maximum(0.02, 0.2 * highest_nearby)
-        for first, after in np.flatnonzero(np.diff(np.pad(is_high, 1))).reshape(-1, 2):
-            totals = curve[first:after].cumsum()
-            if curve[first:after].max() >= 0.05:
-                found[first + totals.searchsorted(totals[-1] / 2)] = totals[-1]
+        for first, end in np.flatnonzero(np.diff(np.pad(is_high, 1))).reshape(-1, 2):
+            totals = curve[first:end].cumsum()
+            if curve[first:end].max() >= 0.05:
+                gathered_curve[first + totals.searchsorted(totals[-1] / 2)] = totals[-1]
     gathered /= gathered.sum(1, keepdims=True).clip(1)
     gathered[:, 0] = (1 - gathered.sum(1)).clip(0)
     return gathered
@@ -195,10 +215,11 @@ def rescale_odds(probabilities: Array, activation: str, slope: Any, intercept: A
     return np.asarray(np.exp(-np.logaddexp(0, -np.log(p / (1 - p)) * slope - intercept)))
 
 
-def interpolate(values: Array, places: Array) -> Array:
-    """Return values [n,...] at some places [N]: 2.5 is halfway from the third to the fourth."""
-    before, after = values[places.astype(int)], values[np.ceil(places).astype(int)]
-    return np.asarray(before + ((after - before).T * (places % 1)).T, values.dtype)
+def interpolate(values: Array, positions: Array) -> Array:
+    """Interpolate values [n,...] linearly at positions [N]: 2.5 is halfway from the third to the fourth."""
+    before = values[positions.astype(int)]
+    after = values[np.ceil(positions).astype(int)]
+    return np.asarray(before + ((after - before).T * (positions % 1)).T, values.dtype)
 
 
 def load_following(file: Path) -> Any:
@@ -244,75 +265,85 @@ class Model:
         self.answering: Any = None
         if self.about.get("adapting"):
             self.answering = load_answering(Path(file).with_name(ARCHIVE), self.clip["fan_crop"] != "none")
-        self.lesions = {each["name"]: each["lesions"] for each in self.about["outputs"] if each.get("lesions")}
+        self.lesions = {output["name"]: output["lesions"] for output in self.about["outputs"] if output.get("lesions")}
         self.following: Any = load_following(Path(file).with_name(FOLLOWING)) if self.lesions else None
         self.encoder: Any = None
         if self.about.get("split"):
-            if not (encoder := Path(file).with_name(ENCODER)).is_file():
+            encoder = Path(file).with_name(ENCODER)
+            if not encoder.is_file():
                 raise ValueError(f"{encoder} is missing. Copy the whole folder of the export.")
             self.encoder = onnxruntime.InferenceSession(str(encoder), options, providers=["CPUExecutionProvider"])
 
-    def choose_frames(self, count: int, times_s: Array | None) -> tuple[Array, Array]:
-        """Return the numbers of the frames that a model with a rate analyses, the first of each tick, and `PLACES`."""
-        elapsed_s = np.arange(count) / self.clip["assumed_fps"] if times_s is None else times_s - times_s[0]
+    def choose_frames(self, num_frames: int, times_s: Array | None) -> tuple[Array, Array]:
+        """Subsample to the model's rate: return the index of the first frame in each tick, and `FRAME_POSITIONS`."""
+        elapsed_s = np.arange(num_frames) / self.clip["assumed_fps"] if times_s is None else times_s - times_s[0]
         if not (np.diff(elapsed_s, prepend=0) >= 0).all():
             raise ValueError("The times in time_s must rise. Correct them, or give --fps.")
-        kept = np.flatnonzero(np.diff(count_ticks(elapsed_s, self.clip["rate"]), prepend=-1))
-        return kept, np.interp(elapsed_s, elapsed_s[kept], np.arange(len(kept)))
+        analysed = np.flatnonzero(np.diff(count_ticks(elapsed_s, self.clip["rate"]), prepend=-1))
+        return analysed, np.interp(elapsed_s, elapsed_s[analysed], np.arange(len(analysed)))
 
-    def thin(self, data: Mapping[str, Array]) -> Mapping[str, Array]:
+    def subsample(self, data: Mapping[str, Array]) -> Mapping[str, Array]:
         """Return the data with only the frames that the model analyses."""
-        if not self.clip.get("rate") or PLACES in data:
+        if not self.clip.get("rate") or FRAME_POSITIONS in data:
             return data
-        kept, places = self.choose_frames(len(data["video"]), data.get("time_s"))
-        of_frames = ["time_s", *(name for name, kind in self.about["streams"].items() if kind != "numbers")]
-        return {**data, **{name: data[name][kept] for name in of_frames if name in data}, PLACES: places}
+        analysed, positions = self.choose_frames(len(data["video"]), data.get("time_s"))
+        per_frame_names = ["time_s", *(name for name, kind in self.about["streams"].items() if kind != "numbers")]
+        return {
+            **data,
+            **{name: data[name][analysed] for name in per_frame_names if name in data},
+            FRAME_POSITIONS: positions,
+        }
 
-    def read_thinned(self, file: Path, fps: float | None) -> dict[str, Array]:
+    def read_subsampled(self, file: Path, fps: float | None) -> dict[str, Array]:
         """Read only the analysed frames of a video file. If its frame rate turns out to vary, it is read twice."""
-        guessed = []
+        is_selected = []
 
-        def begins_tick(number: int, stated_fps: float) -> bool:
-            times_s = np.array([number - 1, number]) / (fps or stated_fps or self.clip["assumed_fps"])
-            guessed.append(not number or bool(np.ptp(count_ticks(times_s, self.clip["rate"]))))
-            return guessed[-1]
+        def begins_tick(index: int, stated_fps: float) -> bool:
+            times_s = np.array([index - 1, index]) / (fps or stated_fps or self.clip["assumed_fps"])
+            is_selected.append(index == 0 or bool(np.ptp(count_ticks(times_s, self.clip["rate"]))))
+            return is_selected[-1]
 
         data = read_video(file, begins_tick)
-        times_s = np.arange(len(guessed)) / fps if fps else data.get("time_s")
-        kept, places = self.choose_frames(len(guessed), times_s)
-        if (wanted := set(kept)) != set(np.flatnonzero(guessed)):
+        times_s = np.arange(len(is_selected)) / fps if fps else data.get("time_s")
+        analysed, positions = self.choose_frames(len(is_selected), times_s)
+        if (analysed_set := set(analysed)) != set(np.flatnonzero(is_selected)):
             data.clear()
-            data = read_video(file, lambda number, _: number in wanted)
+            data = read_video(file, lambda number, _: number in analysed_set)
         data.pop("time_s", None)
-        return {**data, PLACES: places, **({} if times_s is None else {"time_s": times_s[kept]})}
+        return {**data, FRAME_POSITIONS: positions, **({} if times_s is None else {"time_s": times_s[analysed]})}
 
-    def windows(self, count: int, overlap: int) -> list[Array]:
-        """Return the frame numbers of each window of a video; they may lie outside of it."""
-        length, stride = self.clip["frames"], self.clip["stride"]
+    def windows(self, num_frames: int, overlap: int) -> list[Array]:
+        """Return the frame indices of each sliding window. Indices outside of the video stand for padding."""
+        length = self.clip["frames"]
+        stride = self.clip["stride"]
         if margin := self.clip.get("margin"):
-            return [np.arange(max(0, n - margin), min(count, n + length + margin)) for n in range(0, count, length)]
+            return [
+                np.arange(max(0, n - margin), min(num_frames, n + length + margin))
+                for n in range(0, num_frames, length)
+            ]
         steps = stride * np.arange(length)
         if self.clip["blend"] == "centre":
-            return [frame + steps - steps[(length - 1) // 2] for frame in range(count)]
-        found = []
-        for phase in range(min(stride, count)):
-            last = max(0, len(range(phase, count, stride)) - length)
-            found += [phase + stride * start + steps for start in (*range(0, last, length - overlap), last)]
-        return found
+            return [frame + steps - steps[(length - 1) // 2] for frame in range(num_frames)]
+        windows = []
+        for phase in range(min(stride, num_frames)):
+            last = max(0, len(range(phase, num_frames, stride)) - length)
+            windows += [phase + stride * start + steps for start in (*range(0, last, length - overlap), last)]
+        return windows
 
-    def spread(self, count: int, overlap: int) -> list[Array]:
-        """Return the few windows, evenly spread, that give the answers about a whole video if the model limits them."""
-        length, stride = self.clip["frames"], self.clip["stride"]
-        last = max(0, len(range(0, count, stride)) - length)
-        number = min(self.clip["windows"], len(range(0, last, length - overlap)) + 1)
-        starts = [last * i // (number - 1) for i in range(number)] if number > 1 else [last // 2]
+    def choose_spread_windows(self, num_frames: int, overlap: int) -> list[Array]:
+        """Return evenly spaced windows for video-level outputs, for a model that limits the number of windows."""
+        length = self.clip["frames"]
+        stride = self.clip["stride"]
+        last = max(0, len(range(0, num_frames, stride)) - length)
+        num_windows = min(self.clip["windows"], len(range(0, last, length - overlap)) + 1)
+        starts = [last * i // (num_windows - 1) for i in range(num_windows)] if num_windows > 1 else [last // 2]
         return [stride * (start + np.arange(length)) for start in starts]
 
-    def stream(self, kind: str, values: Array, source: tuple[int, ...]) -> Array:
-        """Return some frames of a stream as the network takes them; ``source`` is the video's height and width."""
+    def preprocess_stream(self, kind: str, values: Array, source_size: tuple[int, ...]) -> Array:
+        """Resize and scale frames of a stream for the network. ``source_size`` is the video's height and width."""
         size = self.clip["size"]
         if kind == "points":
-            fractions = (values + 0.5) / source[::-1]
+            fractions = (values + 0.5) / source_size[::-1]
             return np.where(((fractions >= 0) & (fractions <= 1)).all(-1, keepdims=True), fractions, np.nan)
         if kind == "vector":
             return np.asarray(resize(values, size) * np.divide(size, values.shape[2:])[::-1, None, None])
@@ -321,71 +352,90 @@ class Model:
         colours = values if values.ndim == 4 else np.stack([values] * 3, -1)
         return np.asarray(np.stack([resize(frame.transpose(2, 0, 1), size) for frame in colours]) / 255)
 
-    def inputs(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
+    def build_inputs(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
         """Return the graph's inputs for one window, without the batch axis."""
         frames = window.clip(0, len(data["video"]) - 1)
-        real = frames == window
+        is_real = frames == window
         times_s = data["time_s"][frames] if "time_s" in data else np.full(len(frames), np.nan)
-        found = {"frame_real": real, "time_s": times_s.astype(float)}
+        graph_inputs = {"frame_real": is_real, "time_s": times_s.astype(float)}
         for name, kind in self.about["streams"].items():
-            x = data[name] if kind == "numbers" else self.stream(kind, data[name][frames], data["video"].shape[1:3])
+            values = (
+                data[name]
+                if kind == "numbers"
+                else self.preprocess_stream(kind, data[name][frames], data["video"].shape[1:3])
+            )
             if name == "video":
                 if self.clip["channels"] == 1:
-                    x = (x * np.reshape([0.299, 0.587, 0.114], (3, 1, 1))).sum(1, keepdims=True)
-                x = (x - np.reshape(self.clip["mean"], (-1, 1, 1))) / np.reshape(self.clip["std"], (-1, 1, 1))
-            if kind == "vector":  # it leads to the next frame of the window
-                x[np.append(np.diff(frames) != 1, True)] = 0
+                    values = (values * np.reshape([0.299, 0.587, 0.114], (3, 1, 1))).sum(1, keepdims=True)
+                values = (values - np.reshape(self.clip["mean"], (-1, 1, 1))) / np.reshape(self.clip["std"], (-1, 1, 1))
+            if kind == "vector":  # optical flow is valid only if the window's next frame is the video's next frame
+                values[np.append(np.diff(frames) != 1, True)] = 0
             if self.clip["padding"] == "zero" and kind not in ("points", "numbers"):
-                x[~real] = 0
-            found[name] = np.asarray(x, np.float32)
-        return found
+                values[~is_real] = 0
+            graph_inputs[name] = np.asarray(values, np.float32)
+        return graph_inputs
 
     def encode(self, batch: Mapping[str, Array]) -> Array:
         """Run the encoder's own graph on a batch; return [B,T,D]."""
-        feed = {wanted.name: batch[wanted.name] for wanted in self.encoder.get_inputs()}
+        feed = {node.name: batch[node.name] for node in self.encoder.get_inputs()}
         return np.asarray(self.encoder.run(None, feed)[0])
 
     def encode_window(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
-        """Like `inputs`, for a graph that follows an encoder. Each chunk begins a frame early, to show the motion."""
-        parts = []
+        """Like `build_inputs`, for a graph after a separate encoder. Each chunk begins a frame early, for motion."""
+        chunks = []
         for start in range(0, len(window), CHUNK):
-            early = min(start, 1)
-            inputs = self.inputs(data, window[start - early : start + CHUNK])
-            parts.append(self.encode({name: value[None] for name, value in inputs.items()})[0, early:])
-        return {ENCODED: np.concatenate(parts), "frame_real": (window >= 0) & (window < len(data["video"]))}
+            num_context_frames = min(start, 1)
+            inputs = self.build_inputs(data, window[start - num_context_frames : start + CHUNK])
+            chunks.append(self.encode({name: value[None] for name, value in inputs.items()})[0, num_context_frames:])
+        return {ENCODED: np.concatenate(chunks), "frame_real": (window >= 0) & (window < len(data["video"]))}
 
     def joined(self, data: Mapping[str, Array], outputs: list[Any], windows: list[Array]) -> dict[str, Array]:
-        """Run windows; return the mean of their answers, for each frame weighted towards the middle of a window."""
-        count, sums, shares = len(data["video"]), dict[str, Array](), np.zeros(len(data["video"]), np.float32)
-        for number, window in enumerate(windows if outputs else ()):
-            place = np.arange(len(window))
-            centred = self.clip["blend"] == "centre"
-            weights = place == (len(window) - 1) // 2 if centred else np.minimum(place, place[::-1]) + 1
-            if self.clip.get("margin"):  # a temporal stage sees the margins, but only the section between them counts
-                weights = window // self.clip["frames"] == number
-            weights = (weights * (window >= 0) * (window < count)).astype(np.float32)
-            used, inputs = weights > 0, (self.encode_window if self.encoder else self.inputs)(data, window)
-            feed = {wanted.name: inputs[wanted.name][None] for wanted in self.session.get_inputs()}
-            shares[window[used]] += weights[used]
-            for output, (value,) in zip(outputs, self.session.run([o["name"] for o in outputs], feed), strict=True):
+        """Run the graph on windows, and blend their predictions.
+
+        Video-level outputs are averaged. Per-frame outputs are weighted towards the middle of each window.
+        """
+        if not outputs:
+            return {}
+        num_frames = len(data["video"])
+        names = [output["name"] for output in outputs]
+        sums: dict[str, Array] = {}
+        weight_sums = np.zeros(num_frames, np.float32)
+        for window_index, window in enumerate(windows):
+            positions = np.arange(len(window))
+            if self.clip.get("margin"):  # temporal refinement sees the margins, but only the frames between them count
+                weights = window // self.clip["frames"] == window_index
+            elif self.clip["blend"] == "centre":
+                weights = positions == (len(window) - 1) // 2
+            else:
+                weights = np.minimum(positions, positions[::-1]) + 1
+            weights = (weights * (window >= 0) * (window < num_frames)).astype(np.float32)
+            is_used = weights > 0
+            inputs = self.encode_window(data, window) if self.encoder else self.build_inputs(data, window)
+            feed = {node.name: inputs[node.name][None] for node in self.session.get_inputs()}
+            weight_sums[window[is_used]] += weights[is_used]
+            for output, (value,) in zip(outputs, self.session.run(names, feed), strict=True):
                 name = output["name"]
                 if output["of"] == "clip":
                     sums[name] = sums.get(name, 0) + value
                 else:
-                    total = sums.setdefault(name, np.zeros((count, *value.shape[1:]), np.float32))
-                    total[window[used]] += (value[used].T * weights[used]).T
-        return {o["name"]: (sums[o["name"]].T / (len(windows) if o["of"] == "clip" else shares)).T for o in outputs}
+                    total = sums.setdefault(name, np.zeros((num_frames, *value.shape[1:]), np.float32))
+                    total[window[is_used]] += (value[is_used].T * weights[is_used]).T
+        means = {}
+        for output in outputs:
+            divisor = len(windows) if output["of"] == "clip" else weight_sums
+            means[output["name"]] = (sums[output["name"]].T / divisor).T
+        return means
 
     def answer(self, data: Mapping[str, Array], overlap: int | None = None, file: Path | None = None) -> Answers:
-        """Return what medvid-run predict answers. If the data are from `read_thinned`, give their ``file``.
+        """Return the predictions of medvid-run predict. If the data are from `read_subsampled`, give their ``file``.
 
         Raises:
-            ValueError: the data or the overlap do not fit the model, or predict would answer otherwise.
+            ValueError: the data or the overlap do not fit the model, or predict would give a different result.
         """
         if self.preparation:
             raise ValueError(f"{self.preparation} Use medvid-run predict, or do so yourself and add --prepared.")
-        self.require(data, overlap or 0)
-        if self.about.get("lacks_state") and not overlap and len(self.thin(data)["video"]) > self.clip["frames"]:
+        self.require_valid_input(data, overlap or 0)
+        if self.about.get("lacks_state") and not overlap and len(self.subsample(data)["video"]) > self.clip["frames"]:
             raise ValueError(
                 "medvid carries this model's state through the whole video, and the graph cannot. Use medvid-run "
                 "predict, or add --overlap 1 for its answers under that option."
@@ -393,38 +443,47 @@ class Model:
         return self.compute(data, self.clip["overlap"] if overlap is None else overlap, file)
 
     def compute(self, data: Mapping[str, Array], overlap: int, file: Path | None = None) -> Answers:
-        """Like `answer`, for data that it does not refuse."""
-        thinned = self.thin(data)
+        """Like `answer`, but without validating the data."""
+        subsampled = self.subsample(data)
 
         def read(frames: list[int]) -> Array:
-            places = data[PLACES][frames] if PLACES in data else np.array(frames)
-            if file is None or PLACES not in data or (np.searchsorted(data[PLACES], places.round()) == frames).all():
-                return np.asarray(data["video"][places.astype(int)])
-            wanted, order = np.unique(frames, return_inverse=True)
-            return np.asarray(read_video(file, lambda number, _: number in wanted, wanted[-1] + 1)["video"][order])
+            positions = data[FRAME_POSITIONS][frames] if FRAME_POSITIONS in data else np.array(frames)
+            if (
+                file is None
+                or FRAME_POSITIONS not in data
+                or (np.searchsorted(data[FRAME_POSITIONS], positions.round()) == frames).all()
+            ):
+                return np.asarray(data["video"][positions.astype(int)])
+            unique_frames, order = np.unique(frames, return_inverse=True)
+            return np.asarray(
+                read_video(file, lambda number, _: number in unique_frames, unique_frames[-1] + 1)["video"][order]
+            )
 
         if self.answering:
-            return self.withhold(self.answering.answer(self, thinned, read, overlap))
-        arrays = self.predict(thinned, overlap)
+            return self.withhold(self.answering.answer(self, subsampled, read, overlap))
+        arrays = self.predict(subsampled, overlap)
         for name in (output["name"] for output in self.about["outputs"] if output["of"] == "pixel"):
             arrays[name] = classes(arrays[name], data["video"].shape[1:3])
-        numbers = np.arange(len(thinned.get(PLACES, thinned["video"])))
-        return self.withhold(Answers(arrays, read(sample_frames(numbers).tolist())))
+        frame_indices = np.arange(len(subsampled.get(FRAME_POSITIONS, subsampled["video"])))
+        return self.withhold(Answers(arrays, read(sample_frames(frame_indices).tolist())))
 
     def withhold(self, answers: Answers) -> Answers:
-        """Put NaN in place of constants, impossible numbers and the numbers of a distrusted video, as medvid does."""
-        doubt = "the video is unlike the model's training pictures" if self.list_differences(answers.seen) else ""
-        doubt = "the masks cannot be trusted" if answers.doubt else doubt
+        """Replace unreliable predictions by NaN: constant outputs, impossible values, and numbers of an unfit video."""
+        video_problem = ""
+        if self.list_differences(answers.seen):
+            video_problem = "the video is unlike the model's training pictures"
+        if answers.doubt:
+            video_problem = "the masks cannot be trusted"
         withheld = []
         for output in self.about["outputs"]:
             rules = output.get("withholding", ())
-            for place, rule in enumerate(rules):
-                columns = place if len(rules) > 1 else slice(None)  # all classes are withheld together
+            for column, rule in enumerate(rules):
+                columns = column if len(rules) > 1 else slice(None)  # all classes are withheld together
                 reason = rule["constant"]
                 if not reason and output["numeric"] and output["of"] == "clip":
                     low, high = rule["possible"] or (-np.inf, np.inf)
-                    is_possible = low < answers.arrays[output["name"]][place] < high
-                    reason = doubt or ("" if is_possible else "the value is impossible")
+                    is_possible = low < answers.arrays[output["name"]][column] < high
+                    reason = video_problem or ("" if is_possible else "the value is impossible")
                 if reason:
                     withheld.append(f"{rule['name']} is withheld, because {reason}.")
                     for name in answers.arrays.keys() & {output["name"], output["name"] + WEIGHTED}:
@@ -432,105 +491,121 @@ class Model:
         return answers._replace(withheld=tuple(withheld))
 
     def list_differences(self, video: Array) -> list[str]:
-        """Return the aspects, such as colour, in which a video is unlike the training pictures."""
-        own = statistics(video)
+        """Return the aspects, such as colour, in which a video is out of the training distribution."""
+        video_statistics = statistics(video)
         return [
             aspect
-            for aspect, known in self.about.get("pictures", {}).items()
-            if np.sqrt(np.square(np.dot(known["whitening"], own[aspect] - known["mean"])).mean()) > known["limit"]
+            for aspect, reference in self.about.get("pictures", {}).items()
+            if np.sqrt(np.square(np.dot(reference["whitening"], video_statistics[aspect] - reference["mean"])).mean())
+            > reference["limit"]
         ]
 
     def predict(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
-        """Return every output for a video as it is; masks as probabilities [N,K,h,w] at the model's size.
+        """Return every output without test-time normalisation; masks as probabilities [N,K,h,w] at the model's size.
 
         Raises:
             ValueError: the data or the overlap do not fit the model.
         """
-        self.require(data, overlap or 0)
-        return {name: self.erase_lesions(name, each, data) for name, each in self.run_network(data, overlap).items()}
+        self.require_valid_input(data, overlap or 0)
+        return {
+            name: self.erase_lesions(name, values, data) for name, values in self.run_network(data, overlap).items()
+        }
 
     def erase_lesions(self, name: str, maps: Array, data: Mapping[str, Array]) -> Array:
-        """Erase the lesions below an output's threshold, if it has one, in its probabilities; return these."""
+        """Erase, in place, the lesions below an output's threshold, if it has one. Return the probabilities."""
         if rule := self.lesions.get(name):
-            times_s = data.get("time_s", np.arange(len(maps)) / USUAL_FPS)
+            times_s = data.get("time_s", np.arange(len(maps)) / DEFAULT_FPS)
             follower = self.following.LesionFollower(**rule, gap_s=self.following.measure_gap(times_s))
-            frames = ((number, time_s, maps[number], None) for number, time_s in enumerate(times_s))
-            for number, (erased, _) in enumerate(follower.follow(frames)):
-                maps[number] = erased
+            frames = ((index, time_s, maps[index], None) for index, time_s in enumerate(times_s))
+            for index, (erased, _) in enumerate(follower.follow(frames)):
+                maps[index] = erased
         return maps
 
     def run_network(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
         """Like `predict` for data that fit the model, but lesions below the threshold stay in the masks."""
         overlap = self.clip["overlap"] if overlap is None else overlap
         speed = max(1, self.clip["stride"] / self.about["clip"]["stride"])  # above 1 if adapted to a faster video
-        data = self.thin(data)
+        data = self.subsample(data)
         has_decoder = self.clip.get("decoder")  # it takes neither windows nor padding
-        count, stride, outputs = len(data["video"]), self.clip["stride"], self.about["outputs"]
+        count = len(data["video"])
+        stride = self.clip["stride"]
+        outputs = self.about["outputs"]
         causal = [output for output in outputs if output["one_pass"] and (has_decoder or not overlap)]
         end = count if has_decoder else max(count, stride * self.clip["frames"])
-        found = self.joined(data, causal, [np.arange(phase, end, stride) for phase in range(min(stride, count))])
-        if few := [output for output in outputs if output["of"] == "clip" and self.clip.get("windows")]:
-            found |= self.joined(data, few, self.spread(count, overlap))
-        found |= self.joined(data, [o for o in outputs if o not in causal + few], self.windows(count, overlap))
+        predictions = self.joined(data, causal, [np.arange(phase, end, stride) for phase in range(min(stride, count))])
+        if clip_outputs := [output for output in outputs if output["of"] == "clip" and self.clip.get("windows")]:
+            predictions |= self.joined(data, clip_outputs, self.choose_spread_windows(count, overlap))
+        windowed_outputs = [output for output in outputs if output not in causal + clip_outputs]
+        predictions |= self.joined(data, windowed_outputs, self.windows(count, overlap))
         for output in outputs:
             name = output["name"]
             if output["positions"]:
-                found[name] = found[name] * data["video"].shape[2:0:-1] - 0.5
+                predictions[name] = predictions[name] * data["video"].shape[2:0:-1] - 0.5
             if fit := output["calibration"]:
-                found[name] = rescale_odds(found[name], output["activation"], fit["slope"], fit["intercept"])
+                predictions[name] = rescale_odds(
+                    predictions[name], output["activation"], fit["slope"], fit["intercept"]
+                )
             if output.get("blends_passes"):
-                found[name] = blend_passes(found[name], stride, speed > 1 and self.about["streaming"])
-            if PLACES in data and output["of"] == "frame":
-                found[name] = interpolate(found[name], data[PLACES])
+                predictions[name] = blend_passes(predictions[name], stride, speed > 1 and self.about["streaming"])
+            if FRAME_POSITIONS in data and output["of"] == "frame":
+                predictions[name] = interpolate(predictions[name], data[FRAME_POSITIONS])
             if output.get("instants"):
-                found[name] = gather_peaks(found[name] / speed)
+                predictions[name] = gather_peaks(predictions[name] / speed)
             if weights := output.get("class_weights"):
-                found[name + WEIGHTED] = found[name]
-                found[name] = rescale_odds(found[name], output["activation"], 1, -np.log(weights))
-        return found
+                predictions[name + WEIGHTED] = predictions[name]
+                predictions[name] = rescale_odds(predictions[name], output["activation"], 1, -np.log(weights))
+        return predictions
 
-    def decisions(self, found: Mapping[str, Array]) -> dict[str, Array]:
-        """Return ``decision/<output>/<label>/<rule>`` and ``threshold/…`` for the answers of `predict`."""
-        made = {}
+    def decisions(self, predictions: Mapping[str, Array]) -> dict[str, Array]:
+        """Return ``decision/<output>/<label>/<rule>`` and ``threshold/…`` for the result of `predict`."""
+        entries = {}
         for output in self.about["outputs"]:
             for label, rules in output.get("decisions", {}).items():
-                probability = found[output["name"]][output["labels"].index(label)]
-                for rule, threshold in () if np.isnan(probability) else rules.items():
-                    made[f"decision/{output['name']}/{label}/{rule}"] = np.array(probability >= threshold)
-                    made[f"threshold/{output['name']}/{label}/{rule}"] = np.array(threshold)
-        return made
+                probability = predictions[output["name"]][output["labels"].index(label)]
+                if np.isnan(probability):  # withheld
+                    continue
+                for rule, threshold in rules.items():
+                    entries[f"decision/{output['name']}/{label}/{rule}"] = np.array(probability >= threshold)
+                    entries[f"threshold/{output['name']}/{label}/{rule}"] = np.array(threshold)
+        return entries
 
     def cautions(self, data: Mapping[str, Array], answers: Answers | None = None) -> list[str]:
-        """Return why the answers for a video may be wrong, in sentences."""
-        data = self.thin(data)
-        found = list(self.about.get("cautions", ()))
-        found += [text for text in (answers.doubt, *answers.withheld) if text and text not in found] if answers else []
-        if far := self.list_differences(answers.seen if answers else data["video"]):
-            listed = " and ".join(filter(None, (", ".join(far[:-1]), far[-1])))
-            found.append(f"The video is unlike the model's training pictures in {listed}: the answer may be wrong.")
-        count, seen = len(data["video"]), self.clip.get("windows", 0) * self.clip["frames"] * self.clip["stride"]
-        if black := sum(frame.max() <= 4 for frame in data["video"]):
-            found.append(f"{black} of the {count} frames are black, and the model answers for them as for any other.")
+        """Return warnings about why the predictions for a video may be wrong, as sentences."""
+        data = self.subsample(data)
+        messages = list(self.about.get("cautions", ()))
+        if answers:
+            messages += [text for text in (answers.doubt, *answers.withheld) if text and text not in messages]
+        if ood_aspects := self.list_differences(answers.seen if answers else data["video"]):
+            listed = " and ".join(filter(None, (", ".join(ood_aspects[:-1]), ood_aspects[-1])))
+            messages.append(f"The video is unlike the model's training pictures in {listed}: the answer may be wrong.")
+        count = len(data["video"])
+        seen = self.clip.get("windows", 0) * self.clip["frames"] * self.clip["stride"]
+        if num_black := sum(frame.max() <= 4 for frame in data["video"]):
+            messages.append(
+                f"{num_black} of the {count} frames are black, and the model answers for them as for any other."
+            )
         if 0 < 2 * seen < count and any(output["of"] == "clip" for output in self.about["outputs"]):
-            found.append(f"The model did not see most of the video: its windows span {seen} of the {count} frames.")
-        rates, times = self.clip.get("fps"), data.get("time_s", np.zeros(1))
+            messages.append(f"The model did not see most of the video: its windows span {seen} of the {count} frames.")
+        rates = self.clip.get("fps")
+        times = data.get("time_s", np.zeros(1))
         if self.clip.get("rate"):
-            needed = min([self.clip["rate"], *rates])
+            needed_fps = min([self.clip["rate"], *rates])
             if "time_s" not in data:
-                found.append(f"The frame rate is taken to be {self.clip['assumed_fps']:g} fps. If not, give --fps.")
-            elif 1.5 * (len(times) - 1) < needed * (times[-1] - times[0]) and len(data[PLACES]) == count:
-                found.append(f"The model analyses {needed:.3g} frames a second, far more than the video has.")
+                messages.append(f"The frame rate is taken to be {self.clip['assumed_fps']:g} fps. If not, give --fps.")
+            elif 1.5 * (len(times) - 1) < needed_fps * (times[-1] - times[0]) and len(data[FRAME_POSITIONS]) == count:
+                messages.append(f"The model analyses {needed_fps:.3g} frames a second, far more than the video has.")
         elif rates and not self.about["preprocess"] and times[-1] > times[0]:
             rate = (len(times) - 1) / (times[-1] - times[0])
             if not min(rates) / 3 <= rate <= 3 * max(rates):
-                found.append(f"The model was trained at {rates[0]:g} to {rates[-1]:g} fps, far from {rate:.3g}.")
-        return found
+                messages.append(f"The model was trained at {rates[0]:g} to {rates[-1]:g} fps, far from {rate:.3g}.")
+        return messages
 
-    def require(self, data: Mapping[str, Array], overlap: int) -> None:
-        """Raise a ValueError for what the model cannot take."""
+    def require_valid_input(self, data: Mapping[str, Array], overlap: int) -> None:
+        """Raise a ValueError if the data or the overlap do not fit the model."""
         if missing := [name for name in self.about["streams"] if name not in data]:
             raise ValueError(f"The data lack {', '.join(missing)}. Give an .npz with {list(self.about['streams'])}.")
-        require_frames(video := data["video"])
+        video = data["video"]
+        require_frames(video)
         for name, kind in self.about["streams"].items():
             if kind != "numbers" and len(data[name]) != len(video):
                 raise ValueError(f"{name} has {len(data[name])} frames. Give one for each of the video's {len(video)}.")
@@ -540,43 +615,46 @@ class Model:
             raise ValueError(f"time_s is {list(data['time_s'].shape)}. Give one time for each of {len(video)} frames.")
         if self.clip["own_framing"] and list(video.shape[1:3]) != self.clip["size"]:
             raise ValueError(f"Crop and resize the frames to {self.clip['size']} first, as the model's encoder does.")
-        reads_times = any(each.name == "time_s" for each in (self.encoder or self.session).get_inputs())
+        reads_times = any(node.name == "time_s" for node in (self.encoder or self.session).get_inputs())
         if reads_times and "time_s" not in data and not self.clip.get("rate"):  # with a rate, there is a caution
             raise ValueError("The model reads the times of frames. Give the frame rate with --fps.")
-        most = 0 if self.clip["blend"] == "centre" else self.clip["frames"] - 1
-        if not 0 <= overlap <= most:
-            raise ValueError(f"--overlap must be from 0 to {most} for this model.")
+        max_overlap = 0 if self.clip["blend"] == "centre" else self.clip["frames"] - 1
+        if not 0 <= overlap <= max_overlap:
+            raise ValueError(f"--overlap must be from 0 to {max_overlap} for this model.")
 
     def check(self, golden: Path) -> float:
-        """Return the largest `difference` from the answers that PyTorch gave for a stored video."""
+        """Return the largest `difference` from PyTorch's predictions for the stored test video."""
         with np.load(golden) as file:
             stored = dict(file)
-        data = {key[3:]: values for key, values in stored.items() if key.startswith("in/")}
-        apart = [difference(values, stored[f"out/{name}"]) for name, values in self.run_network(data).items()]
+        data = {key.removeprefix("in/"): values for key, values in stored.items() if key.startswith("in/")}
+        differences = [difference(values, stored[f"out/{name}"]) for name, values in self.run_network(data).items()]
         if any(key.startswith("answer/") for key in stored):
             for name, values in self.compute(data, self.clip["overlap"]).arrays.items():
                 if values.dtype != np.uint8:
-                    apart.append(difference(*np.nan_to_num([values, stored[f"answer/{name}"]])))  # NaN: withheld
-                elif (share := np.mean(values != stored[f"answer/{name}"])) > _OTHER_PIXELS:
-                    apart.append(float(share))
-        return max(apart)
+                    differences.append(difference(*np.nan_to_num([values, stored[f"answer/{name}"]])))  # NaN: withheld
+                elif (
+                    mismatched_fraction := np.mean(values != stored[f"answer/{name}"])
+                ) > _MAX_MISMATCHED_PIXEL_FRACTION:
+                    differences.append(float(mismatched_fraction))
+        return max(differences)
 
 
 def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
     """Return the class of every pixel, uint8 [N,H,W], for probabilities [N,K,h,w] and a height and width."""
     down, across = (
-        taps(old, new, False).astype(np.float32) for old, new in zip(probabilities.shape[2:], size, strict=True)
+        compute_resize_weights(old, new, False).astype(np.float32)
+        for old, new in zip(probabilities.shape[2:], size, strict=True)
     )
-    found = np.zeros((len(probabilities), *size), np.uint8)
-    for mask, maps in zip(found, probabilities, strict=True):  # class by class: argmax is slow on large frames
+    masks = np.zeros((len(probabilities), *size), np.uint8)
+    for mask, maps in zip(masks, probabilities, strict=True):  # class by class: argmax is slow on large frames
         best = down @ (maps[0] @ across.T)
         if len(maps) == 1:
             mask[:] = best > 0.5
-        for number in range(1, len(maps)):
-            values = down @ (maps[number] @ across.T)
-            mask[values > best] = number
+        for class_index in range(1, len(maps)):
+            values = down @ (maps[class_index] @ across.T)
+            mask[values > best] = class_index
             np.maximum(best, values, out=best)
-    return found
+    return masks
 
 
 def convert_to_rgb(frame: Any, reformatter: Any) -> Array:
@@ -597,22 +675,24 @@ def convert_to_rgb(frame: Any, reformatter: Any) -> Array:
     return image
 
 
-def upright(frame: Any, reformatter: Any) -> Array:
-    """Return a frame of PyAV as uint8 [H,W,3], rotated and mirrored as its display matrix says."""
-    picture = convert_to_rgb(frame, reformatter)
+def convert_upright(frame: Any, reformatter: Any) -> Array:
+    """Return a frame of PyAV as uint8 [H,W,3], rotated and mirrored according to its display matrix."""
+    image = convert_to_rgb(frame, reformatter)
     try:
         right_x, right_y, _, down_x, down_y = np.frombuffer(bytes(frame.side_data["DISPLAYMATRIX"]), np.int32)[:5]
     except KeyError:
-        return picture
-    except ValueError:  # PyAV does not know some other data of this frame; it then tells the rotation only
-        return np.rot90(picture, round(frame.rotation / 90))
+        return image
+    except ValueError:  # PyAV cannot parse other side data of this frame, and then provides only the rotation
+        return np.rot90(image, round(frame.rotation / 90))
     if abs(right_y) > abs(right_x):
-        picture, right_x, down_y = picture.swapaxes(0, 1), down_x, right_y
-    return picture[:: -1 if down_y < 0 else 1, :: -1 if right_x < 0 else 1]
+        image = image.swapaxes(0, 1)
+        right_x = down_x
+        down_y = right_y
+    return image[:: -1 if down_y < 0 else 1, :: -1 if right_x < 0 else 1]
 
 
-def frame_times(stamps: list[float | None], rate: float) -> dict[str, Array]:
-    """Return ``time_s``: the time stamps in seconds, unless they are a constant rate's, rounded, or are unusable."""
+def compute_frame_times(stamps: list[float | None], rate: float) -> dict[str, Array]:
+    """Return ``time_s`` from the time stamps. A constant rate is used if they only round it, or are unusable."""
     times = np.sort(np.array(stamps, float))  # AVI has them in the order of decoding
     times -= times[0]
     even = np.arange(len(times)) / rate if rate else np.full(len(times), np.nan)
@@ -621,22 +701,22 @@ def frame_times(stamps: list[float | None], rate: float) -> dict[str, Array]:
     return {"time_s": even} if np.isfinite(even).all() else {}
 
 
-def correct_pace(timed: dict[str, Array], tags: Mapping[str, str]) -> dict[str, Array]:
+def correct_capture_speed(timing: dict[str, Array], tags: Mapping[str, str]) -> dict[str, Array]:
     """Return the true ``time_s`` of Android's slow motion or time lapse, by the rule of medvid-run predict."""
     try:
-        taken_fps = float(tags["com.android.capture.fps"])
-        steps_s = np.diff(timed["time_s"])
+        capture_fps = float(tags["com.android.capture.fps"])
+        steps_s = np.diff(timing["time_s"])
     except KeyError, ValueError:
-        return timed
-    if not len(steps_s) or not 0 < taken_fps < np.inf:
-        return timed
-    slowing = taken_fps * steps_s.mean()
-    is_slowed = taken_fps * np.quantile(steps_s, 0.1) >= 1.5  # in dim light, only the quickest frames keep the rate
-    return {"time_s": timed["time_s"] / slowing} if is_slowed or slowing <= 1 / 3 else timed
+        return timing
+    if not len(steps_s) or not 0 < capture_fps < np.inf:
+        return timing
+    slowing = capture_fps * steps_s.mean()
+    is_slowed = capture_fps * np.quantile(steps_s, 0.1) >= 1.5  # in dim light, only the quickest frames keep the rate
+    return {"time_s": timing["time_s"] / slowing} if is_slowed or slowing <= 1 / 3 else timing
 
 
-def is_cut_short(container: Any, stream: Any, stamps: list[float | None]) -> bool:
-    """Whether the times of the decoded frames end clearly before the header says that the video does."""
+def is_truncated(container: Any, stream: Any, stamps: list[float | None]) -> bool:
+    """Return whether the decoded frames end clearly before the duration in the header."""
     times = sorted(stamp for stamp in stamps if stamp is not None)
     if len(times) < 2:
         return False
@@ -650,40 +730,44 @@ def is_cut_short(container: Any, stream: Any, stamps: list[float | None]) -> boo
 
 
 def read_video(
-    file: Path, keeps: Callable[[int, float], bool] | None = None, most: int | None = None
+    file: Path, select_frame: Callable[[int, float], bool] | None = None, max_frames: int | None = None
 ) -> dict[str, Array]:
     """Return the upright frames of a video file and the times of all; raise a ValueError if it cannot be read.
 
-    ``keeps`` chooses frames, given the number of each and the frame rate that the file states. It is asked about
-    at ``most`` so many.
+    ``select_frame`` is called with each frame's index and the file's nominal frame rate, and returns whether to keep
+    the frame. At most ``max_frames`` frames are decoded.
     """
     try:
         import av
         from av.video.reformatter import VideoReformatter
     except ImportError:
         raise ValueError("This is no .npy or .npz file. To read video files, install PyAV: pip install av") from None
-    pixels, shapes, stamps, reformatter = bytearray(), set(), list[float | None](), VideoReformatter()
+    pixels = bytearray()
+    shapes = set()
+    stamps: list[float | None] = []
+    reformatter = VideoReformatter()
     try:
         with av.open(f"file:{file}") as container:
-            streams = [each for each in container.streams.video if each.codec_context]
+            streams = [stream for stream in container.streams.video if stream.codec_context]
             if not streams:
                 raise ValueError("It holds no video.")
             cover = av.stream.Disposition.attached_pic
-            stream = next((each for each in streams if not each.disposition & cover and each.frames != 1), streams[0])
+            moving = (stream for stream in streams if not stream.disposition & cover and stream.frames != 1)
+            stream = next(moving, streams[0])
             pixel_format = stream.codec_context.format
             if pixel_format and max(component.bits for component in pixel_format.components) >= 16:
                 raise ValueError("It has 16 bits, and does not say which value is white. Convert it to 8 bits.")
             rate = float(stream.average_rate or 0)
-            for frame in itertools.islice(container.decode(stream), most):
+            for frame in itertools.islice(container.decode(stream), max_frames):
                 if frame.is_corrupt:
                     raise ValueError("It contains damaged frames. Copy or export it again.")
-                if keeps is None or keeps(len(stamps), rate):
-                    picture = upright(frame, reformatter)
-                    pixels += picture.tobytes()  # stacking a list would take twice the memory
-                    shapes.add(picture.shape)
-                    is_turned = picture.shape[:2] != (frame.height, frame.width) or frame.rotation % 180 == 90
+                if select_frame is None or select_frame(len(stamps), rate):
+                    image = convert_upright(frame, reformatter)
+                    pixels += image.tobytes()  # stacking a list would take twice the memory
+                    shapes.add(image.shape)
+                    is_turned = image.shape[:2] != (frame.height, frame.width) or frame.rotation % 180 == 90
                 stamps.append(frame.time)
-            if most is None and is_cut_short(container, stream, stamps):
+            if max_frames is None and is_truncated(container, stream, stamps):
                 raise ValueError("It ends before its header says: it is truncated. Copy or export it again.")
             tags = dict(container.metadata)
             aspect = float(stream.sample_aspect_ratio or 1)
@@ -692,8 +776,10 @@ def read_video(
     if len(shapes) != 1:
         raise ValueError("It holds no frames, or frames of several sizes.")
     video = np.frombuffer(pixels, np.uint8).reshape(-1, *shapes.pop())
-    oblong = {ASPECT: np.array(1 / aspect if is_turned else aspect)} if aspect != 1 and 1 / 8 <= aspect <= 8 else {}
-    return {"video": video, **oblong, **correct_pace(frame_times(stamps, rate), tags)}
+    data: dict[str, Array] = {"video": video}
+    if aspect != 1 and 1 / 8 <= aspect <= 8:
+        data[ASPECT] = np.array(1 / aspect if is_turned else aspect)
+    return data | correct_capture_speed(compute_frame_times(stamps, rate), tags)
 
 
 def load(file: Path, read: Callable[[Path], dict[str, Array]] = read_video) -> dict[str, Array]:
@@ -708,25 +794,26 @@ def load(file: Path, read: Callable[[Path], dict[str, Array]] = read_video) -> d
     return {"video": loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
 
 
-def set_aside(file: Path) -> Path:
+def rename_with_number(file: Path) -> Path:
     """Rename a file by adding the first free number, as in answers-1.npz; return its new path."""
     names = (file.with_stem(f"{file.stem}-{number}") for number in itertools.count(1))
     return file.rename(next(name for name in names if not name.exists()))
 
 
 def main() -> None:
-    """Carry out the command line."""
+    """Run the command line interface."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    what = parser.add_mutually_exclusive_group(required=True)
-    what.add_argument("frames", nargs="?", type=Path, help="a video, .npy or .npz file")
-    what.add_argument("--check", action="store_true", help="compare with the answers of PyTorch in golden.npz")
+    mode = parser.add_mutually_exclusive_group(required=True)
+    mode.add_argument("frames", nargs="?", type=Path, help="a video, .npy or .npz file")
+    mode.add_argument("--check", action="store_true", help="compare with the answers of PyTorch in golden.npz")
     parser.add_argument(
         "--out", type=Path, help="a file to write or replace; default: answers.npz, keeping earlier ones"
     )
     parser.add_argument("--overlap", type=int, help="frames that neighbouring windows share")
     parser.add_argument("--fps", type=float, help="frames per second, in place of the file's own")
     parser.add_argument("--prepared", action="store_true", help="the video is cropped or preprocessed already")
-    arguments, here = parser.parse_args(), Path(__file__).parent
+    arguments = parser.parse_args()
+    here = Path(__file__).parent
     if arguments.fps is not None and not 0 < arguments.fps < np.inf:
         parser.exit(2, "error: --fps must be a number above 0: frames per second.\n")
     try:
@@ -734,9 +821,11 @@ def main() -> None:
     except ValueError as error:
         parser.exit(2, f"error: {error}\n")
     if arguments.check:
-        apart, allowed = model.check(here / "golden.npz"), model.about["tolerance"]
-        print(f"{'ok' if apart <= allowed else 'MISMATCH'}: {apart:.1e} from PyTorch; {allowed:.0e} is allowed")
-        sys.exit(int(apart > allowed))
+        max_difference = model.check(here / "golden.npz")
+        tolerance = model.about["tolerance"]
+        verdict = "ok" if max_difference <= tolerance else "MISMATCH"
+        print(f"{verdict}: {max_difference:.1e} from PyTorch; {tolerance:.0e} is allowed")
+        sys.exit(int(max_difference > tolerance))
     out = arguments.out or Path("answers.npz")
     if out.suffix != ".npz":
         out = Path(f"{out}.npz")
@@ -747,9 +836,9 @@ def main() -> None:
     for note in model.about["notes"]:
         print(f"note: {note}", file=sys.stderr)
     try:
-        read_thinned = functools.partial(model.read_thinned, fps=arguments.fps)
+        read_thinned = functools.partial(model.read_subsampled, fps=arguments.fps)
         data = load(arguments.frames, read_thinned if model.clip.get("rate") else read_video)
-        if arguments.fps and "video" in data and PLACES not in data:
+        if arguments.fps and "video" in data and FRAME_POSITIONS not in data:
             data["time_s"] = np.arange(len(data["video"])) / arguments.fps
         fan_masks = [
             file for file in arguments.frames.parent.glob("*_fan.*") if file.stem[:-4] == arguments.frames.stem
@@ -761,21 +850,22 @@ def main() -> None:
         parser.exit(2, f"error: {arguments.frames}: {error}\n")
     if answers.adaptation:
         print(f"note: The video was {answers.adaptation} for the model.", file=sys.stderr)
-    found = answers.arrays
+    results = answers.arrays
     for output in model.about["outputs"]:
         name = output["name"]
-        shown = found[name].round(4).tolist() if output["of"] == "clip" else f"shape {list(found[name].shape)}"
+        shown = results[name].round(4).tolist() if output["of"] == "clip" else f"shape {list(results[name].shape)}"
         print(f"{name} ({', '.join(output['labels'])}): {shown}")
-    found |= (decisions := model.decisions(found))
+    decisions = model.decisions(results)
+    results |= decisions
     for name in (name.removeprefix("decision/") for name in decisions if name.startswith("decision/")):
         answer = "positive" if decisions[f"decision/{name}"] else "negative"
         print(f"{name}: {answer} at the threshold {decisions[f'threshold/{name}']:.3g}")
     if cautions := model.cautions(data, answers):
         print(*(f"caution: {text}" for text in cautions), sep="\n", file=sys.stderr)
-        found["cautions"] = np.array(cautions)
+        results["cautions"] = np.array(cautions)
     if out.exists() and not arguments.out:  # it may be another video's
-        print(f"kept the earlier {out} as {set_aside(out)}")
-    np.savez_compressed(out, **found)  # type: ignore[arg-type]
+        print(f"kept the earlier {out} as {rename_with_number(out)}")
+    np.savez_compressed(out, **results)  # type: ignore[arg-type]
     print(f"wrote {out}")
 
 

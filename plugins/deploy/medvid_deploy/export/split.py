@@ -1,9 +1,9 @@
 """Split a model of long recordings in two graphs, so that its encoder can take a few frames at a time.
 
-The encoder is a network's module ``frames``, as CNN-Mamba has it: it maps a batch to tensors [B,T,D], and remembers
-only the previous frame.
+The encoder is a network's module ``frames``, as in CNN-Mamba: it maps a batch to tensors [B,T,D], and its result for a
+frame depends only on that frame and the previous one.
 
-The metadata then say ``split``. ``encoder.onnx`` turns ``video`` into ``encoded``. Give it each chunk with the frame
+The metadata then set ``split``. ``encoder.onnx`` turns ``video`` into ``encoded``. Give it each chunk with the frame
 before it, and drop that frame's result. ``model.onnx`` then takes ``encoded`` for the whole recording.
 """
 
@@ -19,42 +19,43 @@ from medvid_deploy.export.predict import ENCODED
 
 
 class EncoderGraph(Graph):
-    """From frames to the results of every member's encoder, side by side: [B,T,D]."""
+    """Maps frames to the concatenated features [B,T,D] of the encoders of all ensemble members."""
 
     def __init__(self, predictor: Predictor) -> None:
         super().__init__(predictor)
         self.names = [ENCODED]
 
     def forward(self, batch: dict[str, Tensor]) -> list[Tensor]:
-        """Return the one output."""
-        parts = [part for member in self.members for part in cast(Any, member).frames(batch)]
-        return [torch.cat([part for part in parts if part.shape[2]], 2)]
+        """Return the features as the graph's only output."""
+        features = [feature for member in self.members for feature in cast(Any, member).frames(batch)]
+        return [torch.cat([feature for feature in features if feature.shape[2]], 2)]
 
 
 class TemporalGraph(Graph):
-    """From the output of `EncoderGraph` to the answers. The example ``batch`` of frames gives the widths."""
+    """Maps the output of `EncoderGraph` to predictions. The example ``batch`` determines the feature widths."""
 
     def __init__(self, predictor: Predictor, batch: dict[str, Tensor]) -> None:
         super().__init__(predictor)
         start = 0
-        for number, original in enumerate(list(self.members)):
+        for index, original in enumerate(list(self.members)):
             member: Any = copy.copy(original)
             member._modules = dict(member._modules)  # the caller's model keeps its encoder
-            widths = [part.shape[2] for part in member.frames(batch)]
-            member.frames = _Columns(start, widths)
-            self.members[number] = member
+            widths = [feature.shape[2] for feature in member.frames(batch)]
+            member.frames = _PrecomputedFeatures(start, widths)
+            self.members[index] = member
             start += sum(widths)
 
     def _run_members(self, batch: dict[str, Tensor]) -> list[dict[str, Tensor]]:
-        return [member.forward(batch) for member in self.members]  # their hooks would ask for a video
+        return [member.forward(batch) for member in self.members]  # bypasses their hooks, which require a video
 
 
-class _Columns(nn.Module):
-    """Stands in for one member's encoder."""
+class _PrecomputedFeatures(nn.Module):
+    """Replaces one member's encoder: returns that member's slice of the features from `EncoderGraph`."""
 
     def __init__(self, start: int, widths: list[int]) -> None:
         super().__init__()
-        self.start, self.widths = start, widths
+        self.start = start
+        self.widths = widths
 
     def forward(self, batch: dict[str, Tensor]) -> tuple[Tensor, ...]:
         return torch.split(batch[ENCODED].narrow(2, self.start, sum(self.widths)), self.widths, 2)

@@ -1,6 +1,6 @@
-"""What the modules in an export's archive get in place of medvid's readers and tasks, see ``shipping.py``.
+"""Lightweight replacements for medvid's readers and tasks, used inside an export's archive (see ``shipping.py``).
 
-A video is an array here, with neither a header nor a pixel size. Each name does what medvid's of that name does.
+A video is a plain array here, without a header or a pixel size. Each name behaves like the same name in medvid.
 """
 
 import importlib
@@ -65,27 +65,27 @@ def _read_given(source: Source, frames: Sequence[int]) -> Array:
 
 
 def read_images(source: Source, frames: Sequence[int]) -> Array:
-    """Return frames as the script takes them; pictures are uint8 [T,H,W,3]."""
+    """Return frames as the script takes them; images are uint8 [T,H,W,3]."""
     module, _, name = source.reader.partition(":")
     values: Array = getattr(importlib.import_module(module), name)(source, frames)
     return np.stack([values] * 3, -1) if source.kind == "image" and values.ndim == 3 else values
 
 
 def read_stream(source: Source, frames: Sequence[int]) -> Array:
-    """Return frames of a stream other than pictures; masks are [T,1,H,W]."""
+    """Return frames of a stream other than images; masks are [T,1,H,W]."""
     values = read_images(source, frames)
     return values[:, None] if source.kind == "mask" else values
 
 
 def portions(source: Source, frames: Sequence[int], most: int = 16) -> Iterator[Sequence[int]]:
-    """Yield the frames, a few at a time."""
+    """Yield the frame indices in chunks of limited length."""
     return (frames[first : first + most] for first in range(0, len(frames), most))
 
 
 def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
-    """Yield the place among the frames, and the picture, of each."""
-    images = (image for some in portions(source, frames) for image in read_images(source, some))
-    return (([place], image) for place, image in enumerate(images))
+    """Yield each frame's position in ``frames``, as a list of one, and its image."""
+    images = (image for chunk in portions(source, frames) for image in read_images(source, chunk))
+    return (([position], image) for position, image in enumerate(images))
 
 
 def image_size(source: Source) -> tuple[int, ...]:
@@ -108,16 +108,16 @@ def find_crop(video: Any, clip: Any) -> Any:
 
 
 def find_pose(video: Case) -> None:
-    """Return None: an array states no position in the patient."""
+    """Return None: an array has no patient orientation."""
 
 
 def has_deep_values(video: Case, ignore_windows: bool = False) -> bool:
-    """Return False: the script takes only bytes."""
+    """Return False: the script takes only 8-bit frames."""
     return False
 
 
 def task_of(output: Any) -> Any:
-    """Return the output itself, which holds the facts of its task."""
+    """Return the output itself, which here also has the attributes of its task."""
     return output
 
 
@@ -127,5 +127,5 @@ def masks_of(outputs: Sequence[Any]) -> Any:
 
 
 def without_masks(outputs: Sequence[Any]) -> list[Any]:
-    """Return all other outputs."""
+    """Return the outputs that are not segmentation masks."""
     return [output for output in outputs if output.of != "pixel"]

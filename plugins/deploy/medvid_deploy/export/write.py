@@ -1,6 +1,6 @@
-"""Write a model's folder: graph, script and golden video. All of it is checked first, or nothing is left.
+"""Write an export: the ONNX graph, the script and the golden test data. Nothing is kept unless it passes verification.
 
-The answers must agree with those of ``predict`` within the tolerance, and masks in 99 % of their pixels. If they do
+The outputs must agree with those of ``predict`` within the tolerance, and masks in 99 % of their pixels. If they do
 not, a fixed clip length and batch size are tried, unless the model has a temporal stage or a decoder.
 """
 
@@ -25,31 +25,40 @@ from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import PreprocessorSpec
 from medvid_deploy.export import TOLERANCE, predict
-from medvid_deploy.export.about import is_split, metadata, shareable
+from medvid_deploy.export.about import describe_publicly, has_separate_encoder, metadata
 from medvid_deploy.export.golden import (
     answers,
     arrays,
+    compute_reference_predictions,
     golden_case,
-    graph_inputs,
     has_decoder,
-    has_stage,
-    on_cpu,
-    predict_as_usual,
+    has_temporal_stage,
+    load_cpu_predictor,
+    make_graph_inputs,
 )
-from medvid_deploy.export.graph import ExportError, Graph, convert, longest, quiet, reason
+from medvid_deploy.export.graph import (
+    ExportError,
+    Graph,
+    convert,
+    explain_export_error,
+    find_max_frames,
+    silence_exporter,
+)
 from medvid_deploy.export.shipping import write_archive
 from medvid_deploy.export.split import EncoderGraph, TemporalGraph
-from medvid_deploy.publish.bundle import new_folder
+from medvid_deploy.publish.bundle import create_folder_atomically
 
-MODEL, SCRIPT, GOLDEN = "model.onnx", "predict.py", "golden.npz"
+MODEL = "model.onnx"
+SCRIPT = "predict.py"
+GOLDEN = "golden.npz"
 
-ONE_FILE_BYTES = 1_500_000_000
+MAX_EMBEDDED_WEIGHT_BYTES = 1_500_000_000
 """More weights than this go into ``model.onnx.data``: an ONNX file holds at most 2 GB."""
 
 
 @dataclass(frozen=True)
-class Exported:
-    """What was written.
+class ExportReport:
+    """The summary of a successful export.
 
     Attributes:
         about: the metadata.
@@ -68,93 +77,109 @@ class Exported:
     script_difference: float
 
 
-def export(model: nn.Module, out: Path, tolerance: float = TOLERANCE) -> Exported:
+def export(model: nn.Module, out: Path, tolerance: float = TOLERANCE) -> ExportReport:
     """Write a model, or an ensemble, to a new folder as ONNX. The model is moved to the CPU and set to evaluation.
 
     Raises:
         ConfigError: the folder is in use, or the tolerance is not between 0 and 1.
-        ExportError: the model cannot be exported, or the export gives other answers; nothing is written.
+        ExportError: the model cannot be exported, or the export gives different predictions; nothing is written.
     """
     if not 0 < tolerance < 1:
         raise ConfigError(f"--tolerance must be between 0 and 1, not {tolerance}.")
-    with new_folder(out, "Remove it, or choose another --out.") as temporary:
-        predictor = on_cpu(model)
+    with create_folder_atomically(out, "Remove it, or choose another --out.") as temporary:
+        predictor = load_cpu_predictor(model)
         try:
-            shareable(model)  # refuses before the slow part
+            describe_publicly(model)  # raises now, before the slow conversion, if a name looks like an identifier
             _require_inputs(predictor)
-            exported = _most_general(predictor, temporary, tolerance)
+            exported = _write_most_flexible_graph(predictor, temporary, tolerance)
         except MedvidError as error:
-            why = str(error).rstrip(".")
-            raise ExportError(f"{describe(model).name} cannot be exported: {why}. Nothing was written.") from error
+            cause = str(error).rstrip(".")
+            raise ExportError(f"{describe(model).name} cannot be exported: {cause}. Nothing was written.") from error
         shutil.copyfile(predict.__file__, temporary / SCRIPT)
     return exported
 
 
 def _require_inputs(predictor: Predictor) -> None:
-    """Refuse a model that needs more than a graph can be given."""
+    """Raise an ExportError if the model needs inputs that an ONNX graph cannot take."""
     info = predictor.info
     registry = plugins.registry()
     if any("forecast" in fit for fit in info.shrinkage.values()):
         raise ExportError("its forecast needs earlier values, which a graph does not take. Use medvid-run predict")
     for spec in registry.specs(PreprocessorSpec):
-        if spec.run and (made := sorted({*spec.provides} & {*info.clip.streams})):
-            raise ExportError(f"the preprocessor {spec.name} computes {', '.join(made)} for each clip, in Python")
-    if info.spec.framing:  # it refuses a single video if the model reads whole studies
+        if spec.run and (computed_streams := sorted({*spec.provides} & {*info.clip.streams})):
+            raise ExportError(
+                f"the preprocessor {spec.name} computes {', '.join(computed_streams)} for each clip, in Python"
+            )
+    if info.spec.framing:  # the framing raises for a single video if the model reads whole studies
         case, clip = golden_case(info), info.clip_config(fan_crop="none")
         plan = plan_clips(info, clip, [case])[0]
         assert plan.framing is not None
         plan.framing(case, *plan.window(case), clip)
-    batch = graph_inputs(info, 1, info.frames)
+    batch = make_graph_inputs(info, 1, info.frames)
     try:
-        with quiet(), torch.no_grad():
+        with silence_exporter(), torch.no_grad():
             Graph(predictor)(batch)
     except MedvidError as error:
         if isinstance(error, DataError) and info.spec.prompts:
             raise ExportError("it segments only what a prompt points at, and a graph takes no prompts") from error
         raise
     except KeyError as error:
-        wanted = repr(error.args[0]) if error.args else ""
-        raise ExportError(f"the network reads {wanted}, but a graph is given only {', '.join(batch)}") from error
-    except Exception as error:  # a stranger's network may raise anything
-        given = ", ".join(f"{name} {list(value.shape)}" for name, value in batch.items())
-        raise ExportError(f"the network fails on the synthetic clip ({given}): {reason(error)}") from error
+        missing_input = repr(error.args[0]) if error.args else ""
+        raise ExportError(f"the network reads {missing_input}, but a graph is given only {', '.join(batch)}") from error
+    except Exception as error:  # a third-party network may raise anything
+        input_shapes = ", ".join(f"{name} {list(value.shape)}" for name, value in batch.items())
+        raise ExportError(
+            f"the network fails on the synthetic clip ({input_shapes}): {explain_export_error(error)}"
+        ) from error
 
 
-def _most_general(predictor: Predictor, folder: Path, tolerance: float) -> Exported:
-    """Write the graph with free batch size and clip length; where that fails, fix them, and say why."""
+def _write_most_flexible_graph(predictor: Predictor, folder: Path, tolerance: float) -> ExportReport:
+    """Write the graph with dynamic batch size and clip length. Where that fails, fix the axis, and record why."""
     info = predictor.info
-    fixed = list[str]()
-    if has_stage(predictor) or has_decoder(predictor):  # it needs clips of any length
-        return _write(predictor, folder, (0, 1), fixed, tolerance)
-    for axes in [(0,)] if info.spec.clip.fixed_frames else [(0, 1), (0,)]:
+    fixed_axis_notes = list[str]()
+    if has_temporal_stage(predictor) or has_decoder(predictor):  # it needs clips of any length
+        return _write_and_verify(predictor, folder, (0, 1), fixed_axis_notes, tolerance)
+    attempts: list[tuple[int, ...]] = [(0,)] if info.spec.clip.fixed_frames else [(0, 1), (0,)]
+    for axes in attempts:
         try:
-            return _write(predictor, folder, axes, fixed, tolerance)
+            return _write_and_verify(predictor, folder, axes, fixed_axis_notes, tolerance)
         except ExportError as error:
-            fixed.append(f"The {('batch size', 'clip length')[axes[-1]]} is fixed. If it may vary, {error}.")
-    return _write(predictor, folder, (), fixed, tolerance)
+            axis_name = ("batch size", "clip length")[axes[-1]]
+            fixed_axis_notes.append(f"The {axis_name} is fixed. If it may vary, {error}.")
+    return _write_and_verify(predictor, folder, (), fixed_axis_notes, tolerance)
 
 
-def _write(predictor: Predictor, folder: Path, axes: tuple[int, ...], fixed: list[str], tolerance: float) -> Exported:
-    """Write and check graph and golden video; ``axes`` of the video may vary.
+def _write_and_verify(
+    predictor: Predictor, folder: Path, dynamic_axes: tuple[int, ...], fixed_axis_notes: list[str], tolerance: float
+) -> ExportReport:
+    """Write and verify the graph and the golden data. ``dynamic_axes`` of the video may vary (0: batch, 1: frames).
 
     Raises:
-        ExportError: the reason why that failed.
+        ExportError: the conversion or the verification failed.
     """
     info = predictor.info
     graph = Graph(predictor)
-    # the exporter takes an axis of size 1 for fixed
-    batch = graph_inputs(info, 2 if axes else 1, max(2, info.frames) if 1 in axes else info.frames)
-    numbers = [name for name, source in golden_case(info).streams.items() if source.kind == "numbers"]
-    for earlier in list(folder.iterdir()):
-        earlier.unlink()
+    # The exporter treats an axis of size 1 as fixed, so dynamic axes are traced with a size of at least 2.
+    num_clips = 2 if dynamic_axes else 1
+    num_frames = max(2, info.frames) if 1 in dynamic_axes else info.frames
+    batch = make_graph_inputs(info, num_clips, num_frames)
+    scalar_streams = [name for name, source in golden_case(info).streams.items() if source.kind == "numbers"]
+    for stale_file in list(folder.iterdir()):
+        stale_file.unlink()
     frame_shape = batch["video"].shape[2:]
-    traced, batch = _split_off_encoder(predictor, batch, folder) if is_split(predictor) else (graph, batch)
-    program = convert(traced, batch, {name: axes[:1] if name in numbers else axes for name in batch})
+    traced = graph
+    if has_separate_encoder(predictor):
+        traced, batch = _split_off_encoder(predictor, batch, folder)
+    program = convert(
+        traced, batch, {name: dynamic_axes[:1] if name in scalar_streams else dynamic_axes for name in batch}
+    )
     shape = tuple(axis if isinstance(axis, int) else str(axis) for axis in program.model.graph.inputs[0].shape or ())
     shape = (*shape[:2], *frame_shape)
-    if any(isinstance(shape[axis], int) for axis in axes[:1]) or (1 in axes and shape[1] == 2 != info.frames):
+    is_batch_frozen = any(isinstance(shape[axis], int) for axis in dynamic_axes[:1])
+    is_length_frozen = 1 in dynamic_axes and shape[1] == 2 and info.frames != 2
+    if is_batch_frozen or is_length_frozen:
         raise ExportError("the network's code depends on it, for example through len(x) instead of x.shape[0]")
-    about = metadata(predictor, longest(program))
+    about = metadata(predictor, find_max_frames(program))
     about["tolerance"] = tolerance
     program.model.metadata_props["medvid"] = json.dumps(about)
     _save(program, folder / MODEL)
@@ -166,21 +191,24 @@ def _write(predictor: Predictor, folder: Path, axes: tuple[int, ...], fixed: lis
         write_archive(folder / predict.ARCHIVE)
 
     case = golden_case(info, 3 * predict.CHUNK if has_decoder(predictor) else 0)
-    stored = {f"in/{name}": value for name, value in arrays(case).items()}
-    stored |= {f"out/{name}": value for name, value in answers(predictor, case, about["clip"]["overlap"]).items()}
-    stored |= {
-        f"answer/{name}": value for name, value in predict_as_usual(predictor, case, about["clip"]["overlap"]).items()
+    golden_arrays = {f"in/{name}": value for name, value in arrays(case).items()}
+    golden_arrays |= {
+        f"out/{name}": value for name, value in answers(predictor, case, about["clip"]["overlap"]).items()
     }
-    np.savez_compressed(folder / GOLDEN, allow_pickle=False, **stored)
-    batches = _trials(info, shape, about["most_frames"])
-    lengths, of_graph, of_script = _compare(graph, folder, batches, tolerance)
-    return Exported(about, shape, tuple(fixed), lengths, of_graph, of_script)
+    golden_arrays |= {
+        f"answer/{name}": value
+        for name, value in compute_reference_predictions(predictor, case, about["clip"]["overlap"]).items()
+    }
+    np.savez_compressed(folder / GOLDEN, allow_pickle=False, **golden_arrays)
+    batches = _make_test_batches(info, shape, about["most_frames"])
+    lengths, graph_difference, script_difference = _compare_with_pytorch(graph, folder, batches, tolerance)
+    return ExportReport(about, shape, tuple(fixed_axis_notes), lengths, graph_difference, script_difference)
 
 
 def _split_off_encoder(predictor: Predictor, batch: dict[str, Tensor], folder: Path) -> tuple[Graph, dict[str, Tensor]]:
-    """Write the encoder's graph. Return the rest of the model, and the batch as that takes it."""
+    """Write the encoder's graph. Return the rest of the model, and its input batch."""
     encoder = EncoderGraph(predictor)
-    example = graph_inputs(predictor.info, 2, 3)
+    example = make_graph_inputs(predictor.info, 2, 3)
     _save(convert(encoder, example, dict.fromkeys(example, (0, 1))), folder / predict.ENCODER)
     with torch.no_grad():
         encoded = {predict.ENCODED: encoder(batch)[0], "frame_real": batch["frame_real"]}
@@ -189,21 +217,24 @@ def _split_off_encoder(predictor: Predictor, batch: dict[str, Tensor], folder: P
 
 def _save(program: torch.onnx.ONNXProgram, file: Path) -> None:
     weights = [value.const_value for value in program.model.graph.initializers.values()]
-    program.save(file, external_data=sum(each.nbytes for each in weights if each) > ONE_FILE_BYTES)
+    num_bytes = sum(weight.nbytes for weight in weights if weight)
+    program.save(file, external_data=num_bytes > MAX_EMBEDDED_WEIGHT_BYTES)
 
 
-def _trials(info: ModelInfo, shape: tuple[int | str, ...], most_frames: int | None) -> list[dict[str, Tensor]]:
-    """Return batches of other sizes than the traced one, as far as the graph takes them."""
+def _make_test_batches(
+    info: ModelInfo, shape: tuple[int | str, ...], max_frames: int | None
+) -> list[dict[str, Tensor]]:
+    """Return test batches with other sizes than the traced one, within the limits of the graph."""
     sizes = [(1, info.frames)]
     if isinstance(shape[1], str):
         lengths = (max(2, info.frames // 2), info.frames + 1, 2 * info.frames + 3)
-        sizes += [(1, frames) for frames in lengths if frames <= (most_frames or frames)]
+        sizes += [(1, frames) for frames in lengths if frames <= (max_frames or frames)]
     if isinstance(shape[0], str):
         sizes.append((3, info.frames))
-    return [graph_inputs(info, *size) for size in sizes]
+    return [make_graph_inputs(info, *size) for size in sizes]
 
 
-def _compare(
+def _compare_with_pytorch(
     graph: Graph, folder: Path, batches: list[dict[str, Tensor]], tolerance: float
 ) -> tuple[tuple[int, ...], float, float]:
     """Return the clip lengths compared, and the largest differences of graph and script from PyTorch.
@@ -212,28 +243,33 @@ def _compare(
         ExportError: one is too large, or onnxruntime fails.
     """
     options = onnxruntime.SessionOptions()
-    options.log_severity_level, options.intra_op_num_threads = 4, torch.get_num_threads()
-    apart: dict[str, float] = {}
+    options.log_severity_level = 4  # fatal errors only
+    options.intra_op_num_threads = torch.get_num_threads()
+    differences: dict[str, float] = {}
     try:
         exported = predict.Model(folder / MODEL, options)
         for batch in batches:
             with torch.no_grad():
-                wanted = graph(batch)
+                expected_outputs = graph(batch)
             inputs = {name: value.numpy() for name, value in batch.items()}
             if exported.encoder:
                 inputs[predict.ENCODED] = exported.encode(inputs)
-            feed = {each.name: inputs[each.name] for each in exported.session.get_inputs()}
-            for name, found, right in zip(graph.names, exported.session.run(graph.names, feed), wanted, strict=True):
-                apart[f"{name} of video {list(batch['video'].shape)}"] = predict.difference(found, right.numpy())
-        of_graph = max(apart.values())
-        apart["the script's answer for the golden video"] = of_script = exported.check(folder / GOLDEN)
+            feed = {node.name: inputs[node.name] for node in exported.session.get_inputs()}
+            actual_outputs = exported.session.run(graph.names, feed)
+            for name, actual, expected in zip(graph.names, actual_outputs, expected_outputs, strict=True):
+                label = f"{name} of video {list(batch['video'].shape)}"
+                differences[label] = predict.difference(actual, expected.numpy())
+        graph_difference = max(differences.values())
+        script_difference = exported.check(folder / GOLDEN)
+        differences["the script's answer for the golden video"] = script_difference
     except Exception as error:  # those of onnxruntime have no common base
-        raise ExportError(f"the comparison with PyTorch fails: {reason(error)}") from error
+        raise ExportError(f"the comparison with PyTorch fails: {explain_export_error(error)}") from error
     finally:
         exported = None  # type: ignore[assignment]  # Windows cannot remove files that a session has open
-    worst = max(apart, key=apart.__getitem__)
-    if apart[worst] > tolerance:
+    worst = max(differences, key=differences.__getitem__)
+    if differences[worst] > tolerance:
         raise ExportError(
-            f"onnxruntime and PyTorch differ by {apart[worst]:.1e} in {worst}, more than --tolerance {tolerance:g}"
+            f"onnxruntime and PyTorch differ by {differences[worst]:.1e} in {worst}, "
+            f"more than --tolerance {tolerance:g}"
         )
-    return tuple(sorted({batch["video"].shape[1] for batch in batches})), of_graph, of_script
+    return tuple(sorted({batch["video"].shape[1] for batch in batches})), graph_difference, script_difference

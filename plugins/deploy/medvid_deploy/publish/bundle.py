@@ -1,4 +1,4 @@
-"""A published model: three files in a folder, and how they are checked. Nothing in them is executed."""
+"""The file format of a published model: weights, model card and manifest, and their validation. Nothing is executed."""
 
 import re
 import shutil
@@ -15,16 +15,17 @@ from medvid_core.io.json import read_json, restored
 from medvid_core.io.versions import upgraded
 from medvid_core.runs.stored import StoredRun
 
-CARD, MANIFEST = "README.md", "medvid.json"
+CARD = "README.md"
+MANIFEST = "medvid.json"
 FILES = (MANIFEST, CARD, StoredRun.MODEL)
 FORMAT = 1
-LONGEST_TEXT = 2**20
-"""Bytes that card and manifest may have."""
+MAX_TEXT_BYTES = 2**20
+"""The size limit of the model card and of the manifest."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Manifest:
-    """What ``medvid.json`` holds.
+    """The contents of ``medvid.json``.
 
     Attributes:
         format: the version of this layout.
@@ -46,7 +47,7 @@ class Manifest:
 
 
 def read_manifest(folder: Path, source: object) -> Manifest:
-    """Read the manifest in a folder; errors call the folder ``source``.
+    """Read the manifest in a folder. Error messages refer to the folder as ``source``.
 
     Raises:
         CheckpointError: it is damaged, or of a later version.
@@ -65,7 +66,7 @@ def read_manifest(folder: Path, source: object) -> Manifest:
 
 
 def require_files(sizes: Mapping[str, int], source: object) -> None:
-    """Refuse a source, given the size in bytes of each of its files, that is no published model.
+    """Check that a source is a published model, given the size in bytes of each of its files.
 
     Raises:
         CheckpointError: a file is missing, or a text is far too long.
@@ -75,19 +76,19 @@ def require_files(sizes: Mapping[str, int], source: object) -> None:
             f"{source} holds no {' and no '.join(missing)}, so medvid-run push did not write it. A run needs no pull: "
             "use it as it is. For weights published by others, see medvid-run import."
         )
-    if long := [name for name in (CARD, MANIFEST) if sizes[name] > LONGEST_TEXT]:
-        raise CheckpointError(f"{long[0]} of {source} is far too long. Ask its publisher to push it again.")
+    if oversized := [name for name in (CARD, MANIFEST) if sizes[name] > MAX_TEXT_BYTES]:
+        raise CheckpointError(f"{oversized[0]} of {source} is far too long. Ask its publisher to push it again.")
 
 
-def copy(source: Path, folder: Path) -> None:
+def copy_files(source: Path, folder: Path) -> None:
     """Copy the three files, and no others. CheckpointError: as in `require_files`."""
     require_files({name: (source / name).stat().st_size for name in FILES if (source / name).is_file()}, source)
     for name in FILES:
         shutil.copyfile(source / name, folder / name)
 
 
-def verify(folder: Path, source: object) -> Manifest:
-    """Check the files in a folder against their manifest, and return it; errors call the folder ``source``.
+def verify_files(folder: Path, source: object) -> Manifest:
+    """Verify the files in a folder against their manifest, and return it. Errors refer to the folder as ``source``.
 
     Raises:
         CheckpointError: the model file has changed, or is no model file.
@@ -105,8 +106,8 @@ def verify(folder: Path, source: object) -> Manifest:
 
 
 @contextmanager
-def new_folder(path: Path, advice: str) -> Iterator[Path]:
-    """Yield a temporary folder whose files are in ``path`` at the end; after an exception, nothing is left.
+def create_folder_atomically(path: Path, advice: str) -> Iterator[Path]:
+    """Yield a temporary folder, and move its files to ``path`` on success. After an exception, nothing is left.
 
     Raises:
         ConfigError: ``path`` exists and is no empty folder; the text ends with ``advice``.

@@ -1,4 +1,7 @@
-"""The model card: the hub's metadata and a text. It is given no record, only what was picked from one."""
+"""The model card: Hugging Face metadata and a Markdown text.
+
+It is rendered from selected fields only, never from a run's whole record, so that no private detail can leak into it.
+"""
 
 import math
 import re
@@ -11,8 +14,8 @@ from medvid.formatting import counted, joined, metric_name, number
 from medvid.reports.render.markdown import escape, markdown_table
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
-from medvid_deploy.publish.header import listed
-from medvid_deploy.publish.results import FEWEST, Result
+from medvid_deploy.publish.header import find_listed_weights
+from medvid_deploy.publish.results import MIN_PATIENTS, PublishedResult
 
 UNKNOWN = "unknown"
 NO_RESULT = "No result is recorded for this file."
@@ -20,7 +23,7 @@ NO_RESULT = "No result is recorded for this file."
 
 @dataclass(frozen=True, kw_only=True)
 class Statement:
-    """What only the publisher can say; empty where they said nothing.
+    """The information that only the publisher can provide. A field is empty if they did not.
 
     Attributes:
         intended_use: what the model is for.
@@ -36,12 +39,12 @@ class Statement:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Facts:
-    """All that a card is made of.
+class ModelCardContent:
+    """Everything that a model card is rendered from.
 
     Attributes:
         info: the model, as it is published.
-        statement: the publisher's words.
+        statement: the intended use and the licences, as given by the publisher.
         dataset: the name of the reader of its training data; empty without the run's record.
         cases: ``train``, ``val``, ``test`` → number of videos; empty without the record.
         results: its scores.
@@ -56,7 +59,7 @@ class Facts:
     statement: Statement
     dataset: str
     cases: Mapping[str, int]
-    results: Sequence[Result]
+    results: Sequence[PublishedResult]
     requires: Mapping[str, str]
     needs: Sequence[str]
     masks: Mapping[str, int] = field(default_factory=dict)
@@ -66,64 +69,67 @@ class Facts:
     @property
     def data_terms(self) -> str:
         """The licence of the training data according to their plugin; empty if it names none."""
-        known = self.dataset in registry().names("dataset")
-        return registry().find("dataset", self.dataset).spec.card.data_license if known else ""
+        is_installed = self.dataset in registry().names("dataset")
+        return registry().find("dataset", self.dataset).spec.card.data_license if is_installed else ""
 
     @property
     def restrictions(self) -> list[str]:
         """Inherited terms that restrict use, or may."""
-        weights, known = self.info.weights, listed(self.info)
-        found = [f"the training data: {self.data_terms}"] if self.data_terms else []
-        if weights and (known is None or known.restricted):
-            found.append(f"{weights['name']}: {weights['terms'] or UNKNOWN}")
+        weights = self.info.weights
+        known_weights = find_listed_weights(self.info)
+        restrictions = [f"the training data: {self.data_terms}"] if self.data_terms else []
+        if weights and (known_weights is None or known_weights.restricted):
+            restrictions.append(f"{weights['name']}: {weights['terms'] or UNKNOWN}")
         if self.remembers_patients:
-            found.append("its memory: the weights hold features of patients' videos, and count as patient data")
+            restrictions.append("its memory: the weights hold features of patients' videos, and count as patient data")
         if not self.dataset:
-            found.append(f"its training data{'' if weights else ' and initial weights'}: {UNKNOWN}")
-        return found
+            restrictions.append(f"its training data{'' if weights else ' and initial weights'}: {UNKNOWN}")
+        return restrictions
 
 
-def card(facts: Facts) -> str:
-    """Return ``README.md``."""
-    info, about = facts.info, facts.info.spec.card
+def render_model_card(facts: ModelCardContent) -> str:
+    """Return the text of ``README.md``."""
+    info = facts.info
+    about = info.spec.card
+    intended_use = facts.statement.intended_use.strip() or "Not stated by the publisher."
+    result_paragraphs = [paragraph for result in facts.results for paragraph in _render_result(result)]
     predicts = joined([f"{output.name} ({output.task.replace('_', ' ')})" for output in info.outputs])
-    parts = [
+    paragraphs = [
         f"# {escape(info.name.partition('/')[2])}: {escape(predicts)}",
         escape(about.summary),
         info.variant and f"**This network is** {escape(info.variant)}.",
         "**This is not a medical device.** No authority has approved it for diagnosis or treatment.",
         "## Intended use",
-        *map(
-            escape, re.split(r"(?:\r?\n){2,}", facts.statement.intended_use.strip() or "Not stated by the publisher.")
-        ),
+        *map(escape, re.split(r"(?:\r?\n){2,}", intended_use)),
         "## Model",
-        markdown_table(("", ""), list(_model(facts))),
+        markdown_table(("", ""), list(_list_model_rows(facts))),
         "## Results",
-        *([part for result in facts.results for part in _result(result)] or [NO_RESULT]),
+        *(result_paragraphs or [NO_RESULT]),
         "## Licences",
-        markdown_table(("of", "terms"), list(_licences(facts))),
+        markdown_table(("of", "terms"), list(_list_licence_rows(facts))),
         *(["Inherited terms apply, whatever the licence of these weights says."] if facts.restrictions else []),
         "## Use it",
-        _usage(facts),
+        _render_usage(facts),
         *map(escape, facts.needs),
     ]
-    return f"---\n{_metadata(facts).to_yaml()}\n---\n\n" + "\n\n".join(filter(None, parts)) + "\n"
+    return f"---\n{_build_hub_metadata(facts).to_yaml()}\n---\n\n" + "\n\n".join(filter(None, paragraphs)) + "\n"
 
 
-def _metadata(facts: Facts) -> ModelCardData:
-    """Return what the hub searches and shows; a licence is named only if nothing inherited may contradict it."""
-    name, tasks = facts.info.name.partition("/")[2], sorted({output.task for output in facts.info.outputs})
+def _build_hub_metadata(facts: ModelCardContent) -> ModelCardData:
+    """Return the hub's searchable metadata. A licence is named only if no inherited terms may contradict it."""
+    name = facts.info.name.partition("/")[2]
+    tasks = sorted({output.task for output in facts.info.outputs})
     scores = [
         EvalResult(
             task_type=f"video-{tasks[0]}",
             dataset_type=result.dataset,
-            dataset_name=f"{result.dataset}, {result.counted}",
-            dataset_split=result.part,
+            dataset_name=f"{result.dataset}, {result.case_count_text}",
+            dataset_split=result.split,
             metric_type=metric,
             metric_value=float(f"{value:.4g}"),
         )
         for result in facts.results
-        if result.scores.patients >= FEWEST and not result.caveats  # the hub would show the number without them
+        if result.scores.patients >= MIN_PATIENTS and not result.caveats  # the hub would show the number without them
         for metric, value in result.scores.rows[0].numbers.items()
         if "/" not in metric and not math.isnan(value)
     ]
@@ -137,8 +143,10 @@ def _metadata(facts: Facts) -> ModelCardData:
     )
 
 
-def _model(facts: Facts) -> Iterator[tuple[str, str]]:
-    info, about = facts.info, facts.info.spec.card
+def _list_model_rows(facts: ModelCardContent) -> Iterator[tuple[str, str]]:
+    """Yield the label and the text of each row in the table that describes the model."""
+    info = facts.info
+    about = info.spec.card
     yield "architecture", f"{info.name} {info.version}"
     yield "initial weights", info.weights.get("name") or ("random" if facts.dataset else UNKNOWN)
     yield from ((name, text) for name, text in (("paper", about.paper), ("original code", about.upstream)) if text)
@@ -152,9 +160,9 @@ def _model(facts: Facts) -> Iterator[tuple[str, str]]:
     if info.pooling:
         yield "answers", f"one per study, pooled by {info.pooling['pool']}"
     yield from ((f"calibration of {fit.output}", f"on {fit.cases}") for fit in info.calibration)
-    counts = ", ".join(f"{count} {part}" for part, count in facts.cases.items())
+    counts = ", ".join(f"{count} {split}" for split, count in facts.cases.items())
     data = f"files in the {facts.dataset} layout"
-    if info.synthetic:  # initial weights may have learnt from patients
+    if info.synthetic:  # the initial weights may have been trained on patient data
         data = f"{facts.dataset} (synthetic{'; but see the initial weights' if info.weights else ', no patients'})"
     yield "training data", f"{data}; videos: {counts}" if facts.dataset else UNKNOWN
     if facts.method:
@@ -163,39 +171,43 @@ def _model(facts: Facts) -> Iterator[tuple[str, str]]:
         yield "training masks", f"{facts.masks['model_labelled']:,} of {facts.masks['all']:,} are model-labelled"
 
 
-def _result(result: Result) -> list[str]:
-    title = f"### {escape(result.dataset)}, {escape(result.part)}: {result.counted}"
-    if result.scores.patients < FEWEST:
-        return [title, f"Left out: a result on fewer than {FEWEST} patients says too much about each of them."]
+def _render_result(result: PublishedResult) -> list[str]:
+    """Return the Markdown paragraphs of one result: title, warnings and table of metrics."""
+    title = f"### {escape(result.dataset)}, {escape(result.split)}: {result.case_count_text}"
+    if result.scores.patients < MIN_PATIENTS:
+        return [title, f"Left out: a result on fewer than {MIN_PATIENTS} patients says too much about each of them."]
     scores = result.scores
     names = [name for name in scores.names if scores.rows[0][name].is_defined]
     rows = [(metric_name(name), *(number(row[name].value) for row in scores.rows_and_baselines)) for name in names]
-    head = [
+    column_titles = [
         *("model", "model, live")[: len(scores.rows)],
         *(f"baseline: {row.label}" for row in scores.baselines.values()),
     ]
-    return [title, escape(" ".join(result.caveats)), markdown_table(("metric", *head), rows)]
+    return [title, escape(" ".join(result.caveats)), markdown_table(("metric", *column_titles), rows)]
 
 
-def _licences(facts: Facts) -> Iterator[tuple[str, str]]:
-    weights, about, stated = facts.info.weights, facts.info.spec.card, facts.statement
+def _list_licence_rows(facts: ModelCardContent) -> Iterator[tuple[str, str]]:
+    """Yield the subject and the terms of each row in the table of licences."""
+    weights = facts.info.weights
+    about = facts.info.spec.card
+    stated = facts.statement
     yield "these weights", stated.license or f"{UNKNOWN}: the publisher stated none"
     if weights:
-        seen = f", trained on {weights['trained_on']}" if weights["trained_on"] else ""
-        yield f"initial weights: {weights['name']}{seen}", weights["terms"] or UNKNOWN
+        pretraining_data = f", trained on {weights['trained_on']}" if weights["trained_on"] else ""
+        yield f"initial weights: {weights['name']}{pretraining_data}", weights["terms"] or UNKNOWN
     else:
         yield "initial weights", "none: trained from scratch" if facts.dataset else UNKNOWN
-    if about.weights_license and not listed(facts.info) and (weights or not facts.dataset):
+    if about.weights_license and not find_listed_weights(facts.info) and (weights or not facts.dataset):
         yield "weights for this architecture, according to its plugin", about.weights_license
-    said = [facts.data_terms, stated.data_license and f"according to the publisher: {stated.data_license}"]
+    data_terms = [facts.data_terms, stated.data_license and f"according to the publisher: {stated.data_license}"]
     yield (
         "training data",
-        "; ".join(filter(None, said)) or ("synthetic; no terms stated" if facts.info.synthetic else UNKNOWN),
+        "; ".join(filter(None, data_terms)) or ("synthetic; no terms stated" if facts.info.synthetic else UNKNOWN),
     )
     yield "code", about.code_license or UNKNOWN
 
 
-def _usage(facts: Facts) -> str:
+def _render_usage(facts: ModelCardContent) -> str:
     plugins = joined(["`medvid-deploy`", *(f"`{name}>={version}`" for name, version in facts.requires.items())])
     return (
         f"Install {plugins}. SOURCE is `hf://` followed by the name of this repository, "

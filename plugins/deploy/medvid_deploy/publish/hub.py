@@ -1,4 +1,4 @@
-"""The Hugging Face Hub, or whichever server ``HF_ENDPOINT`` names."""
+"""Upload to and download from the Hugging Face Hub, or the server in ``HF_ENDPOINT``."""
 
 import re
 import shutil
@@ -29,35 +29,35 @@ class Repository:
         return f"hf://{self.name}" + (f"@{self.revision}" if self.revision else "")
 
 
-def repository(place: str) -> Repository | None:
+def parse_repository(address: str) -> Repository | None:
     """Return the repository that ``hf://owner/name[@revision]`` names; None for a folder.
 
     Raises:
         ConfigError: it is another address.
     """
-    if found := re.fullmatch(r"hf://([\w.-]+/[\w.-]+)(?:@(\S+))?", place):
-        return Repository(found[1], found[2])
-    if re.match(r"hf:|\w\w+://", place):
-        raise ConfigError(f"{place} names no repository. Write hf://OWNER/NAME, or name a folder.")
+    if match := re.fullmatch(r"hf://([\w.-]+/[\w.-]+)(?:@(\S+))?", address):
+        return Repository(match[1], match[2])
+    if re.match(r"hf:|\w\w+://", address):
+        raise ConfigError(f"{address} names no repository. Write hf://OWNER/NAME, or name a folder.")
     return None
 
 
-def upload(folder: Path, to: Repository, public: bool) -> None:
-    """Send the three files in one commit; the repository is made if need be.
+def upload(folder: Path, target: Repository, public: bool) -> None:
+    """Upload the three files in one commit. The repository is created if necessary.
 
     Raises:
         ConfigError: it exists, but is public although ``public`` is false, or the other way round.
         MedvidError: the hub refuses, or cannot be reached.
     """
     api = HfApi()
-    with _explained(to, api):
-        api.create_repo(to.name, private=not public, exist_ok=True)
-        private = api.model_info(to.name).private
+    with _translate_hub_errors(target, api):
+        api.create_repo(target.name, private=not public, exist_ok=True)
+        private = api.model_info(target.name).private
         if bool(private) == public:
             state, advice = ("private", "Leave out --public") if private else ("public", "Add --public")
-            raise ConfigError(f"{to} exists and is {state}; nothing was sent. {advice}, or choose another name.")
+            raise ConfigError(f"{target} exists and is {state}; nothing was sent. {advice}, or choose another name.")
         files = [CommitOperationAdd(name, folder / name) for name in FILES]
-        api.create_commit(to.name, files, commit_message="Publish with medvid", revision=to.revision)
+        api.create_commit(target.name, files, commit_message="Publish with medvid", revision=target.revision)
 
 
 def download(source: Repository, folder: Path) -> str:
@@ -67,19 +67,21 @@ def download(source: Repository, folder: Path) -> str:
         CheckpointError: as in `require_files`. MedvidError: the hub refuses, or cannot be reached.
     """
     limit_timeouts()
-    with _explained(source, HfApi()), scratch(folder) as fetched:
-        api, found = _look_up(source)
-        require_files({file.rfilename: file.size or 0 for file in found.siblings or ()}, source)
+    with _translate_hub_errors(source, HfApi()), scratch(folder) as download_folder:
+        api, hub_info = _look_up(source)
+        require_files({file.rfilename: file.size or 0 for file in hub_info.siblings or ()}, source)
         for name in FILES:
-            shutil.move(api.hf_hub_download(source.name, name, revision=found.sha, local_dir=fetched), folder / name)
-    return str(found.sha)
+            shutil.move(
+                api.hf_hub_download(source.name, name, revision=hub_info.sha, local_dir=download_folder), folder / name
+            )
+    return str(hub_info.sha)
 
 
 def find_commit(source: Repository) -> str:
     """Return the commit that a repository's revision stands for. MedvidError: the hub refuses, or cannot be reached."""
     if re.fullmatch(_COMMIT, source.revision or ""):
         return str(source.revision)
-    with _explained(source, HfApi()):
+    with _translate_hub_errors(source, HfApi()):
         commit = str(_look_up(source)[1].sha)
     if not re.fullmatch(_COMMIT, commit):  # it becomes the name of a folder
         raise MedvidError(f"The hub names no valid commit for {source}. Try again later.")
@@ -87,7 +89,7 @@ def find_commit(source: Repository) -> str:
 
 
 def _look_up(source: Repository) -> tuple[HfApi, ModelInfo]:
-    """Return a client that may read a repository, and what the hub says about that."""
+    """Return a client that may read a repository, and the hub's metadata of that repository."""
     api = HfApi()
     try:
         return api, api.model_info(source.name, revision=source.revision, files_metadata=True)
@@ -99,17 +101,20 @@ def _look_up(source: Repository) -> tuple[HfApi, ModelInfo]:
 
 
 @contextmanager
-def _explained(place: Repository, api: HfApi) -> Iterator[None]:
-    """Turn the errors of the hub's library into a sentence."""
+def _translate_hub_errors(repository: Repository, api: HfApi) -> Iterator[None]:
+    """Convert the exceptions of ``huggingface_hub`` into medvid errors with advice."""
     try:
         yield
     except HfHubHTTPError as error:
-        status, advice = error.response.status_code, "Try again later."
+        status = error.response.status_code
+        advice = "Try again later."
         if status in (401, 403, 404):
             advice = "Check the name, and log in with a token that has access to it: hf auth login"
-        raise MedvidError(f"{api.endpoint} refused {place} ({status}: {error.server_message}). {advice}") from error
+        raise MedvidError(
+            f"{api.endpoint} refused {repository} ({status}: {error.server_message}). {advice}"
+        ) from error
     except ValueError as error:  # a name or a licence that the hub does not take
-        raise ConfigError(f"{api.endpoint} does not take {place}: {error}") from error
+        raise ConfigError(f"{api.endpoint} does not take {repository}: {error}") from error
     except Exception as error:  # the library's HTTP client differs between its versions, and so do its errors
         if isinstance(error, MedvidError) or (isinstance(error, OSError) and error.errno and trouble(error)):
             raise

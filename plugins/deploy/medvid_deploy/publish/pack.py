@@ -1,4 +1,4 @@
-"""Make the files that are published from a run or a model file."""
+"""Package a run or a model file for publication: weights, model card and manifest."""
 
 import dataclasses
 import json
@@ -24,25 +24,27 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import Settings
 from medvid_deploy.publish import header, results
 from medvid_deploy.publish.bundle import CARD, MANIFEST, Manifest
-from medvid_deploy.publish.card import Facts, Statement, card
+from medvid_deploy.publish.card import ModelCardContent, Statement, render_model_card
 
 
-def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Path], stated: Settings) -> list[str]:
+def pack(
+    run: Path, folder: Path, statement: Statement, evaluations: Sequence[Path], path_overrides: Settings
+) -> list[str]:
     """Write model file, card and manifest; the same arguments give the same bytes.
 
     Args:
         run: a run directory, or a model file.
-        folder: where to; it exists.
-        statement: what the publisher says.
+        folder: the existing output folder.
+        statement: the intended use and the licences, as given by the publisher.
         evaluations: folders written by ``evaluate``, whose results the card shows too.
-        stated: settings to publish in place of paths, see `header.public`.
+        path_overrides: settings to publish in place of paths, see `header.public`.
 
     Returns:
-        Notes on what is left behind.
+        Notes on calibrations that are not published.
 
     Raises:
         CheckpointError: the model cannot be loaded. ConfigError: it is a cross-validation, or holds something that
-            must not leave. DataError: an evaluation is not of this model.
+            must not be published. DataError: an evaluation is not of this model.
     """
     predictor = Predictor.load(run, device="cpu")
     loaded = predictor.stored
@@ -51,43 +53,54 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
             f"{run} is a cross-validation, and push takes one model. Name its final run (cv --final), or one of its "
             f"folds, such as {quoted(loaded.runs[0])}."
         )
-    own = predictor.info
-    tensors, written = checkpoint.read(loaded.file)
+    private_info = predictor.info
+    tensors, file_header = checkpoint.read(loaded.file)
     record = _record(StoredRun(loaded.home), tensors, loaded.model)
-    starts = (record.get("begun_from"), written.get("imported"), written.get("base"))
-    sources = [start.get("source") for start in starts if start]
-    sources += [None for key in stated if key.startswith("model.")]  # such a path leads to weights
-    info = header.public(own, stated, header.origin_of(own, sources, statement.pretrained_license))
-    needs = [f"It needs your own copy of {value} (setting {key})." for key, value in stated.items() if value]
+    initial_weights = (record.get("begun_from"), file_header.get("imported"), file_header.get("base"))
+    sources = [start.get("source") for start in initial_weights if start]
+    sources += [None for key in path_overrides if key.startswith("model.")]  # such a path leads to weights
+    info = header.public(
+        private_info,
+        path_overrides,
+        header.describe_initial_weights(private_info, sources, statement.pretrained_license),
+    )
+    needs = [f"It needs your own copy of {value} (setting {key})." for key, value in path_overrides.items() if value]
     base: dict[str, Any] = {}
-    if "base" in written and (known := header.listed(info)):
-        base["base"] = {"file": known.file} | {key: written["base"][key] for key in ("sha256", "source", "entries")}
-        needs.append(f"It holds only what was trained. Put {known.file} from {known.address or known.page} beside it.")
-    elif "base" in written:  # nobody else could obtain the file
+    if "base" in file_header and (listed_weights := header.find_listed_weights(info)):
+        base["base"] = {"file": listed_weights.file} | {
+            key: file_header["base"][key] for key in ("sha256", "source", "entries")
+        }
+        address = listed_weights.address or listed_weights.page
+        needs.append(f"It holds only what was trained. Put {listed_weights.file} from {address} beside it.")
+    elif "base" in file_header:  # nobody else could obtain the file
         tensors = loaded.model.state_dict()
     fingerprints = drop_machine_details(fingerprint_trained_model(loaded.model))
     checkpoint.write(folder / StoredRun.MODEL, tensors, {"kind": "model", **info.to_header(), **base, **fingerprints})
-    scored = [results.of_evaluation(each, loaded.file, own, weights_hash(loaded.model)) for each in evaluations]
-    data = record.get("dataset", {})
-    facts = Facts(
+    evaluation_results = [
+        results.read_evaluation_result(evaluation, loaded.file, private_info, weights_hash(loaded.model))
+        for evaluation in evaluations
+    ]
+    dataset_record = record.get("dataset", {})
+    facts = ModelCardContent(
         info=info,
         statement=statement,
-        dataset=data.get("name", ""),
+        dataset=dataset_record.get("name", ""),
         cases={
-            part: int(count) - data.get("omitted", {}).get(part, 0) for part, count in data.get("cases", {}).items()
+            split: int(count) - dataset_record.get("omitted", {}).get(split, 0)
+            for split, count in dataset_record.get("cases", {}).items()
         },
-        results=[*results.of_run(loaded.home, record, own), *scored],
-        requires=_requires(info),
+        results=[*results.read_training_results(loaded.home, record, private_info), *evaluation_results],
+        requires=_list_required_distributions(info),
         needs=needs,
-        masks=data.get("training_masks", {}),
+        masks=dataset_record.get("training_masks", {}),
         remembers_patients=predictor.abilities.remembers_patients,
         method=summarise_method(record["method"]) if "method" in record else "",
     )
-    _describe(folder, facts)
+    _write_card_and_manifest(folder, facts)
     return predictor.unused_calibrations()
 
 
-def _describe(folder: Path, facts: Facts) -> None:
+def _write_card_and_manifest(folder: Path, facts: ModelCardContent) -> None:
     """Write card and manifest beside the model file."""
     manifest = Manifest(
         sha256=sha256(folder / StoredRun.MODEL),
@@ -97,32 +110,36 @@ def _describe(folder: Path, facts: Facts) -> None:
         restrictions=tuple(facts.restrictions),
         needs=tuple(facts.needs),
     )
-    (folder / CARD).write_text(card(facts), "utf-8", newline="\n")
+    (folder / CARD).write_text(render_model_card(facts), "utf-8", newline="\n")
     (folder / MANIFEST).write_text(json.dumps(dataclasses.asdict(manifest), indent=2) + "\n", "utf-8", newline="\n")
 
 
 def _record(run: StoredRun, tensors: Mapping[str, Tensor], model: nn.Module) -> dict[str, Any]:
-    """Return the record of the run in which a model file lies, if that run ended with these weights; else nothing.
+    """Return the training record of a model file's run if that run ended with these weights; otherwise an empty dict.
 
     A hash in its last checkpoint, or else its best checkpoint, ties the run's results to weights.
     """
-    if scored := checkpoint.peek(run / run.LAST).get("model_hash"):
-        return run.training_record if scored == hash_tensors(sorted(tensors.items())) else {}
+    if scored_hash := checkpoint.peek(run / run.LAST).get("model_hash"):
+        return run.training_record if scored_hash == hash_tensors(sorted(tensors.items())) else {}
     best = run / run.BEST
     file = best if best.is_file() else run.model_file
     final = checkpoint.read(file)[0] if checkpoint.peek(file) else {}
-    late = tuple(name and f"{name}." for name in find_abilities(model).late_layers)
-    if any(name.startswith(late) for name in final):  # these layers learn after that checkpoint
+    late_prefixes = tuple(name and f"{name}." for name in find_abilities(model).late_layers)
+    if any(name.startswith(late_prefixes) for name in final):  # these layers are trained after that checkpoint
         finished = checkpoint.read(run.model_file)[0] if checkpoint.peek(run.model_file) else {}
-        final |= {name: tensor for name, tensor in finished.items() if name.startswith(late)}
+        final |= {name: tensor for name, tensor in finished.items() if name.startswith(late_prefixes)}
     if final.keys() != tensors.keys() or not all(torch.equal(final[name], tensors[name]) for name in final):
         return {}
     return run.training_record | ({} if file == best else {"results": {}})
 
 
-def _requires(info: ModelInfo) -> dict[str, str]:
-    """Return the installed version of each distribution that offers a part of the model."""
-    parts = [("model", info.name), ("preprocessor", info.preprocess.get("name")), ("pooling", info.pooling.get("pool"))]
-    parts += [("task", output.task) for output in info.outputs]
-    offered = [registry().find(kind, name) for kind, name in parts if name]
-    return {each.distribution: each.version.partition("+")[0] for each in offered}
+def _list_required_distributions(info: ModelInfo) -> dict[str, str]:
+    """Return the installed version of each distribution that provides a component of the model."""
+    components = [
+        ("model", info.name),
+        ("preprocessor", info.preprocess.get("name")),
+        ("pooling", info.pooling.get("pool")),
+    ]
+    components += [("task", output.task) for output in info.outputs]
+    providers = [registry().find(kind, name) for kind, name in components if name]
+    return {provider.distribution: provider.version.partition("+")[0] for provider in providers}

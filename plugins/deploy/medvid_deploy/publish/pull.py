@@ -22,25 +22,27 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``pull``."""
+    """Run the command ``pull``."""
     from medvid_deploy.publish import bundle, hub
 
-    source = hub.repository(arguments.source)
+    source = hub.parse_repository(arguments.source)
     if source is None and not Path(arguments.source).is_dir():
         raise CheckpointError(f"There is no folder {arguments.source}. For a model on the hub, write hf://OWNER/NAME.")
     out = arguments.out or Path("runs", Path(source.name if source else arguments.source).resolve().name)
-    with bundle.new_folder(out, "Remove it, or choose another --out.") as folder:
+    with bundle.create_folder_atomically(out, "Remove it, or choose another --out.") as folder:
         if source is None:
-            bundle.copy(Path(arguments.source), folder)
-        commit = f", commit {hub.download(source, folder)}" if source else ""
-        manifest = bundle.verify(folder, arguments.source)
+            bundle.copy_files(Path(arguments.source), folder)
+            commit = ""
+        else:
+            commit = f", commit {hub.download(source, folder)}"
+        manifest = bundle.verify_files(folder, arguments.source)
         missing = _list_missing_plugins(manifest.requires)
         if not missing:
             _check_description(folder, arguments.source)
     lines = [
         f"pulled   {arguments.source}{commit} (checksum verified)",
         f"for      {manifest.intended_use or 'no stated use'}",
-        *(f"terms    of {each}" for each in manifest.restrictions),
+        *(f"terms    of {restriction}" for restriction in manifest.restrictions),
         *(f"note     {need}" for need in manifest.needs),
         f"card     {out / bundle.CARD}",
     ]
@@ -57,20 +59,20 @@ def fetch_model(address: str) -> Path:
     """
     from medvid_deploy.publish import bundle, hub
 
-    source = hub.repository(address)
+    source = hub.parse_repository(address)
     assert source is not None
     commit = hub.find_commit(source)
     out = default_root().with_name("models") / source.name.replace("/", "--") / commit
     if not out.is_dir():
         try:
-            with bundle.new_folder(out, "Remove it.") as folder:
+            with bundle.create_folder_atomically(out, "Remove it.") as folder:
                 hub.download(replace(source, revision=commit), folder)
-                bundle.verify(folder, address)
+                bundle.verify_files(folder, address)
         except ConfigError, OSError:
             if not out.is_dir():  # or else another process of the job was quicker
                 raise
     try:
-        manifest = bundle.verify(out, address)
+        manifest = bundle.verify_files(out, address)
     except (CheckpointError, OSError) as error:
         raise CheckpointError(f"The copy of {address} is damaged. Remove {out}, and it is fetched again.") from error
     if missing := _list_missing_plugins(manifest.requires):
@@ -85,11 +87,11 @@ def _list_missing_plugins(required: Mapping[str, str]) -> list[str]:
     from medvid_core.plugins import normalise, registry
 
     installed = set(map(normalise, registry().distributions))
-    return [f"{name}>={since}" for name, since in required.items() if normalise(name) not in installed]
+    return [f"{name}>={min_version}" for name, min_version in required.items() if normalise(name) not in installed]
 
 
 def _check_description(folder: Path, source: str) -> None:
-    """Refuse a model whose description the installed plugins cannot read; no network is built."""
+    """Check that the installed plugins can read a model's description. No network is built."""
     from medvid_core.io import checkpoint
     from medvid_core.models.info import ModelInfo
     from medvid_core.runs.stored import StoredRun

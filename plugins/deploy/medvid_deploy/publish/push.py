@@ -44,47 +44,50 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``push``."""
+    """Run the command ``push``."""
     from medvid_deploy.publish import bundle, hub
 
-    to = hub.repository(arguments.target)
-    if to is None and arguments.public:
+    repository = hub.parse_repository(arguments.target)
+    if repository is None and arguments.public:
         raise ConfigError(f"--public is for the hub, but {arguments.target} is a folder. Write hf://OWNER/NAME.")
-    if to is None and not arguments.dry_run:
-        with bundle.new_folder(Path(arguments.target), "Remove it, or choose another folder.") as folder:
-            _fill(folder, arguments)
+    if repository is None and not arguments.dry_run:
+        with bundle.create_folder_atomically(Path(arguments.target), "Remove it, or choose another folder.") as folder:
+            _prepare_files(folder, arguments)
         print(printable(f"wrote    {', '.join(bundle.FILES)} into the folder {arguments.target}"))
         return
     with open_private_folder("") as folder:
-        restrictions = _fill(folder, arguments)
-        if to is None or arguments.dry_run:
-            print(printable(f"{_contents(folder)}\nNothing was sent."))
+        restrictions = _prepare_files(folder, arguments)
+        if repository is None or arguments.dry_run:
+            print(printable(f"{_format_contents(folder)}\nNothing was sent."))
             return
         if restrictions and not arguments.yes:
             raise ConfigError("The model inherits the terms above. If they allow you to pass it on, add --yes.")
-        hub.upload(folder, to, arguments.public)
-    print(printable(f"pushed   {', '.join(bundle.FILES)} to {to} ({'public' if arguments.public else 'private'})"))
+        hub.upload(folder, repository, arguments.public)
+    print(
+        printable(f"pushed   {', '.join(bundle.FILES)} to {repository} ({'public' if arguments.public else 'private'})")
+    )
 
 
-def _fill(folder: Path, arguments: argparse.Namespace) -> tuple[str, ...]:
-    """Put the files that leave into a folder, say what their receiver must know, and return the inherited terms."""
+def _prepare_files(folder: Path, arguments: argparse.Namespace) -> tuple[str, ...]:
+    """Put the files to publish into a folder, print their terms and notes, and return the inherited terms."""
     from medvid.settings.parsing import parse_overrides
     from medvid_deploy.publish import bundle
     from medvid_deploy.publish.card import NO_RESULT, Statement
     from medvid_deploy.publish.pack import pack
 
-    source, evaluations = arguments.run_or_file, arguments.evaluation or []
+    source = arguments.run_or_file
+    evaluations = arguments.evaluation or []
     statement = Statement(**{name: getattr(arguments, name) for name in Statement.__dataclass_fields__})
-    left_behind: list[str] = []
+    notes: list[str] = []
     if not (source / bundle.MANIFEST).is_file():
-        left_behind = pack(source, folder, statement, evaluations, parse_overrides(arguments.settings))
+        notes = pack(source, folder, statement, evaluations, parse_overrides(arguments.settings))
     elif statement != Statement() or evaluations or arguments.settings:
         raise ConfigError(f"{source} has its card, and is sent as it is. Edit its {bundle.CARD}, or push the run.")
     else:
-        bundle.copy(source, folder)
-    manifest = bundle.verify(folder, source)
-    lines = [*(f"terms    of {each}" for each in manifest.restrictions), *(f"note     {n}" for n in manifest.needs)]
-    lines += [f"note     {note}" for note in left_behind]
+        bundle.copy_files(source, folder)
+    manifest = bundle.verify_files(folder, source)
+    lines = [f"terms    of {restriction}" for restriction in manifest.restrictions]
+    lines += [f"note     {note}" for note in (*manifest.needs, *notes)]
     if not manifest.intended_use:
         lines.append("note     no intended use is stated: see --intended-use")
     if NO_RESULT.encode() in (folder / bundle.CARD).read_bytes():
@@ -94,16 +97,16 @@ def _fill(folder: Path, arguments: argparse.Namespace) -> tuple[str, ...]:
     return manifest.restrictions
 
 
-def _contents(folder: Path) -> str:
-    """Return every text in the files that leave."""
+def _format_contents(folder: Path) -> str:
+    """Return all text in the files to publish, for ``--dry-run``."""
     from medvid_core.io import checkpoint
     from medvid_core.models.info import ModelInfo
     from medvid_core.runs.stored import StoredRun
     from medvid_deploy.publish.bundle import CARD, MANIFEST
-    from medvid_deploy.publish.header import readable
+    from medvid_deploy.publish.header import to_readable_dict
 
     header = checkpoint.peek(folder / StoredRun.MODEL)
-    fields = {**header, **readable(ModelInfo.from_dict(header["model"]))}
+    fields = {**header, **to_readable_dict(ModelInfo.from_dict(header["model"]))}
     lines = [f"{key}: {json.dumps(value, ensure_ascii=False)}" for key, value in fields.items() if key != "model"]
     texts = {name: (folder / name).read_text("utf-8") for name in (CARD, MANIFEST)}
     texts[StoredRun.MODEL] = "\n".join(["The weights, and this header:", *lines, ""])

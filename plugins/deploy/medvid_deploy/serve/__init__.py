@@ -1,1 +1,1 @@
-"""A page on which to try a model, and routes through which programs call it."""
+"""The server of ``medvid-run serve``: a demo page for browsers, and an HTTP API for programs."""

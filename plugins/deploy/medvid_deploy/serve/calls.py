@@ -1,4 +1,4 @@
-"""What the routes of the page and of programs share: admit a caller, wait for the model, and answer an error."""
+"""Request handling that the page and the API share: concurrency limit, cancellation and error responses."""
 
 import asyncio
 import logging
@@ -14,7 +14,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse
 
 from medvid_core.errors import ConfigError, DataError, StoppedError
-from medvid_deploy.serve.limits import CALLERS, TooLargeError
+from medvid_deploy.serve.limits import MAX_CONCURRENT_REQUESTS, TooLargeError
 from medvid_deploy.serve.trial import BusyError, Trial
 
 ERROR_HEADERS = {
@@ -22,42 +22,47 @@ ERROR_HEADERS = {
     408: {"connection": "close"},
     503: {"retry-after": "10"},
 }
-_LINGER_S = 10
-_STATUS = {TooLargeError: 413, BusyError: 503, StoppedError: 503, DataError: 422, ConfigError: 422}
-"""By the first kind that an error is of; any other is the server's fault."""
+_DRAIN_TIMEOUT_S = 10
+_STATUS_BY_ERROR = {TooLargeError: 413, BusyError: 503, StoppedError: 503, DataError: 422, ConfigError: 422}
+"""The HTTP status of an error is that of the first matching type; any other error gives 500."""
 
 
-class Callers:
-    """The requests that are sending a clip or waiting for its prediction: at most `CALLERS`."""
+class RequestPool:
+    """Runs predictions in threads, and admits at most `MAX_CONCURRENT_REQUESTS` uploading or waiting requests."""
 
-    def __init__(self, trial: Trial) -> None:
-        self._trial = trial
-        self._places = asyncio.Semaphore(CALLERS)
-        self._threads = ThreadPoolExecutor(CALLERS, "medvid-serve")
+    def __init__(self, service: Trial) -> None:
+        self._service = service
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
+        self._threads = ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS, "medvid-serve")
 
     async def admit(self) -> AsyncIterator[Path]:
-        """Yield a folder for the clip and its answer, so that a slow caller does not hold up the model."""
-        if self._places.locked():
-            raise HTTPException(503, f"The server is busy with {CALLERS} other clips. Send this one again later.")
-        async with self._places:
-            with tempfile.TemporaryDirectory(dir=self._trial.folder, ignore_cleanup_errors=True) as folder:
+        """Take a slot, and yield a folder for the upload and the response, so that slow clients block no inference."""
+        if self._slots.locked():
+            raise HTTPException(
+                503, f"The server is busy with {MAX_CONCURRENT_REQUESTS} other clips. Send this one again later."
+            )
+        async with self._slots:
+            with tempfile.TemporaryDirectory(dir=self._service.folder, ignore_cleanup_errors=True) as folder:
                 yield Path(folder)
 
-    async def run_while_wanted[T](self, work: Callable[[threading.Event], T], request: Request) -> T:
-        """Run a prediction in a thread, and stop it if the caller hangs up. HTTPException: it has failed."""
-        unwanted = threading.Event()
-        job = asyncio.wrap_future(self._threads.submit(work, unwanted))
-        hung_up = asyncio.ensure_future(request.receive())  # after the body, nothing else can arrive
-        with suppress(asyncio.CancelledError):  # the server is stopping, which the caller is told below
-            await asyncio.wait([job, hung_up], return_when=asyncio.FIRST_COMPLETED)
-        hung_up.cancel()
+    async def run_cancellable[T](self, work: Callable[[threading.Event], T], request: Request) -> T:
+        """Run a prediction in a thread, and cancel it if the client disconnects. A failure raises an HTTPException."""
+        cancelled = threading.Event()
+        job = asyncio.wrap_future(self._threads.submit(work, cancelled))
+        disconnect = asyncio.ensure_future(request.receive())  # after the body, nothing else can arrive
+        with suppress(asyncio.CancelledError):  # the server is stopping; the client gets an error below
+            await asyncio.wait([job, disconnect], return_when=asyncio.FIRST_COMPLETED)
+        disconnect.cancel()
         try:
             if not job.done():
-                with self._trial.giving_up(unwanted):
+                with self._service.cancel_request(cancelled):
                     await job
             return job.result()
-        except DataError as error:  # as which `Trial.turn` raises all of medvid's errors
-            status = next((status for kind, status in _STATUS.items() if isinstance(error.__cause__, kind)), 500)
+        except DataError as error:  # `Trial.turn` wraps all of medvid's errors in a DataError
+            status = next(
+                (status for error_type, status in _STATUS_BY_ERROR.items() if isinstance(error.__cause__, error_type)),
+                500,
+            )
             raise HTTPException(status, str(error)) from None
         except Exception as error:
             logging.getLogger("uvicorn.error").exception("The model failed on a clip.")
@@ -65,17 +70,17 @@ class Callers:
             raise HTTPException(500, failure) from None
 
 
-async def answer_disk_error(request: Request, error: OSError) -> JSONResponse:
-    """Log why a clip could not be stored, and tell the caller."""
+async def handle_disk_error(request: Request, error: OSError) -> JSONResponse:
+    """Log why a clip could not be stored, and return an error response."""
     logging.getLogger("uvicorn.error").error("A clip could not be stored.", exc_info=error)
-    return await refuse(request, 500, "The server cannot keep the clip. See its terminal.")
+    return await make_error_response(request, 500, "The server cannot keep the clip. See its terminal.")
 
 
-async def refuse(request: Request, status: int, sentence: str) -> JSONResponse:
-    """Return an error. First drop the rest of the body, for a while: many clients read nothing until it is sent."""
+async def make_error_response(request: Request, status: int, message: str) -> JSONResponse:
+    """Return a JSON error. The request's body is drained first, since many clients read nothing until it is sent."""
     if status != 408 and "expect" not in request.headers:
-        with suppress(TimeoutError, ClientDisconnect, RuntimeError):  # the last: all of it has been read
-            async with asyncio.timeout(_LINGER_S):
+        with suppress(TimeoutError, ClientDisconnect, RuntimeError):  # RuntimeError: it has been read already
+            async with asyncio.timeout(_DRAIN_TIMEOUT_S):
                 async for _ in request.stream():
                     pass
-    return JSONResponse({"error": sentence}, status, ERROR_HEADERS.get(status))
+    return JSONResponse({"error": message}, status, ERROR_HEADERS.get(status))

@@ -1,4 +1,4 @@
-"""An uploaded clip: it lives in memory, and is checked before any of it is decoded."""
+"""Validation of uploaded clips: format and size limits are checked before any frame is decoded."""
 
 import gzip
 import itertools
@@ -22,18 +22,18 @@ from medvid_core.errors import DataError
 from medvid_deploy.serve.limits import Limits
 from medvid_standard.formats import clip_reader, dicom, nifti
 
-_CONTAINERS = "mov,avi,matroska,asf,flv,ogg,gif,apng,mpeg,mpegts,mpegvideo"
-"""FFmpeg goes by a file's content, and would also follow a playlist to other files of this machine."""
+_ALLOWED_CONTAINERS = "mov,avi,matroska,asf,flv,ogg,gif,apng,mpeg,mpegts,mpegvideo"
+"""FFmpeg detects formats by content. Without this allow-list, it would follow a playlist to other local files."""
 
 
 @dataclass(frozen=True)
 class Clip:
-    """What a visitor has dropped.
+    """A clip that was uploaded through the page.
 
     Attributes:
-        name: ``clip`` with the file's ending; its own name may be a patient's.
-        content: the file.
-        prompts: what the visitor has pointed at, as the entries of a file of prompts.
+        name: ``clip`` with the file's extension; the original name may identify a patient.
+        content: the bytes of the file.
+        prompts: the visitor's clicks and boxes, as the entries of a file of prompts.
     """
 
     name: str
@@ -41,27 +41,27 @@ class Clip:
     prompts: tuple[Mapping[str, Any], ...] = ()
 
 
-def ending_of(name: str) -> str:
-    """Return the ending of a file's name if it is that of a clip, or else nothing."""
-    return next((each for each in clip_suffixes() if name.lower().endswith(each)), "")
+def get_clip_suffix(name: str) -> str:
+    """Return the extension of a file name if it is that of a supported format, or else an empty string."""
+    return next((suffix for suffix in clip_suffixes() if name.lower().endswith(suffix)), "")
 
 
-def ending_by_content(file: Path) -> str:
-    """Return an ending under which a file without one gets its reader."""
+def detect_suffix(file: Path) -> str:
+    """Detect a file's extension from its magic bytes. It is empty if a reader accepts the file without one."""
     if clip_reader(file):
         return ""
     with file.open("rb") as content:
-        head = content.read(348)
+        head = content.read(348)  # the length of a NIfTI-1 header
     if head.startswith(b"\x1f\x8b"):
         return ".nii.gz"
     if head.startswith(b"NRRD"):
         return ".nrrd"
     is_nifti = head[344:] == b"n+1\0" or head[4:8] == b"n+2\0"
-    return ".nii" if is_nifti else ".mp4"  # FFmpeg tells its containers apart by itself
+    return ".nii" if is_nifti else ".mp4"  # FFmpeg detects the container itself
 
 
-def checked(file: Path, limits: Limits) -> Case:
-    """Return the video in a file.
+def validate_clip(file: Path, limits: Limits) -> Case:
+    """Check a file against the limits, and return its video.
 
     Raises:
         DataError: it is no clip, is damaged, or exceeds the limits.
@@ -75,25 +75,29 @@ def checked(file: Path, limits: Limits) -> Case:
         _check_video(file, limits)
     else:
         _check_header(file, reader, limits)
-    found = find_loose_videos(file)
-    _require_one(len(found.cases) + len(found.skipped))
-    (case,) = found.cases
+    index = find_loose_videos(file)
+    _require_single_cine(len(index.cases) + len(index.skipped))
+    (case,) = index.cases
     limits.check(case.frames, *image_size(case.streams["video"]))
     return case
 
 
-def _require_one(count: int) -> None:
+def _require_single_cine(count: int) -> None:
     if count > 1:
         advice = "Export one slice" + for_commands(", or use medvid-run predict, which takes them all")
         raise DataError(f"The file holds {count} slices or kinds of image, and the server takes one cine. {advice}.")
 
 
 def _check_video(file: Path, limits: Limits) -> None:
-    """Count packets: in some containers, the reader counts frames by decoding them all."""
+    """Check a video file against the limits by counting packets: the reader might decode all frames to count them."""
     try:
-        with av.open(f"file:{file}", options={"format_whitelist": _CONTAINERS, **decoder_limits()}) as container:
+        with av.open(
+            f"file:{file}", options={"format_whitelist": _ALLOWED_CONTAINERS, **decoder_limits()}
+        ) as container:
             stream = stream_of(container, str(file))
-            packets = itertools.islice((each for each in container.demux(stream) if each.size), 2 * limits.frames + 2)
+            packets = itertools.islice(
+                (packet for packet in container.demux(stream) if packet.size), 2 * limits.frames + 2
+            )
             frames = sum(1 for _ in packets) // 2  # a frame may have two fields
             limits.check(frames, stream.codec_context.height, stream.codec_context.width)
     except av.error.FFmpegError as error:
@@ -101,23 +105,24 @@ def _check_video(file: Path, limits: Limits) -> None:
 
 
 def _check_header(file: Path, reader: str, limits: Limits) -> None:
-    """Check what a file says of itself; first of all its packing, since a header too may unpack to gigabytes."""
-    path, module = str(file), format_named(reader)
+    """Check a medical image's header against the limits. Compression comes first: a header may unpack to gigabytes."""
+    path = str(file)
+    module = format_named(reader)
     if file.suffix == ".gz":
-        limits.check_unpacked(_unpacked(file, limits.bytes))
+        limits.check_unpacked(_count_unpacked_bytes(file, limits.bytes))
     if reader == "dicom" and dicom.find_deflated(path):
         raise DataError("The server takes no deflated DICOM file. Export it uncompressed, or as JPEG.")
-    if hasattr(module, "unpacked_bytes"):  # memory is taken for all that a header announces, whether it follows or not
+    if hasattr(module, "unpacked_bytes"):  # readers allocate the size that a header declares, even if data are missing
         limits.check_unpacked(module.unpacked_bytes(path))
     if reader == "nifti":
-        _require_one(nifti.count_cines(path))
+        _require_single_cine(nifti.count_cines(path))
     limits.check(module.probe(path).frames, *module.size(path))
 
 
-def _unpacked(file: Path, most: int) -> int:
-    """Count the bytes in a gzip file, until they are more than ``most``; none is kept."""
+def _count_unpacked_bytes(file: Path, max_bytes: int) -> int:
+    """Count the uncompressed bytes of a gzip file without storing them, and stop just after ``max_bytes``."""
     try:
         with gzip.open(file) as content:
-            return content.seek(most + 1)
+            return content.seek(max_bytes + 1)
     except (OSError, EOFError, zlib.error) as error:
         raise DataError("The file is truncated or damaged. Copy it again from its source.") from error

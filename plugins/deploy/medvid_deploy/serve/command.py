@@ -18,16 +18,17 @@ from medvid_core.errors import ConfigError
 from medvid_deploy.serve.limits import FRAMES_AT_RATE, Limits
 from medvid_standard.hosting import listen
 
-PASSWORD = "MEDVID_SERVE_PASSWORD"
+PASSWORD_VARIABLE = "MEDVID_SERVE_PASSWORD"
 _LIBRARIES = ("fastapi", "uvicorn", "python_multipart", "pycocotools")
-_EXPOSED = (
+_EXPOSURE_WARNING = (
     "Other machines can reach this page, and nothing is encrypted. For patients' clips, use an SSH tunnel instead"
 )
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``serve``."""
-    add, usual = parser.add_argument, Limits()
+    add = parser.add_argument
+    defaults = Limits()
     add_options(parser, "run", "device", "precision")
     add(
         "settings",
@@ -44,61 +45,68 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--password",
         action="store_true",
-        help=f"generate a password that visitors must enter, in place of the token in the address; if {PASSWORD} is "
-        "set, they must enter its value instead, even without this option",
+        help="generate a password that visitors must enter, in place of the token in the address; if "
+        f"{PASSWORD_VARIABLE} is set, they must enter its value instead, even without this option",
     )
     add(
         "--max-megabytes",
         metavar="N",
         type=int,
-        default=usual.megabytes,
-        help=f"the largest upload (default: {usual.megabytes})",
+        default=defaults.megabytes,
+        help=f"the largest upload (default: {defaults.megabytes})",
     )
     add(
         "--max-frames",
         metavar="N",
         type=int,
-        help=f"the most frames of a video (default: {usual.frames}, or {FRAMES_AT_RATE} for a model with clip.rate)",
+        help=f"the most frames of a video (default: {defaults.frames}, or {FRAMES_AT_RATE} for a model with clip.rate)",
     )
     add(
         "--max-side",
         metavar="N",
         type=int,
-        default=usual.side,
-        help=f"the longest side of a frame, in pixels (default: {usual.side})",
+        default=defaults.side,
+        help=f"the longest side of a frame, in pixels (default: {defaults.side})",
     )
     add(
         "--max-wait",
         metavar="S",
         type=int,
-        default=usual.wait,
-        help=f"how long an API request may wait for its turn (default: {usual.wait} s)",
+        default=defaults.wait,
+        help=f"how long an API request may wait for its turn (default: {defaults.wait} s)",
     )
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``serve``."""
+    """Run the command ``serve``."""
     from medvid.settings.adapt import parse_adapt
 
     wait = arguments.max_wait
     adapt = parse_adapt(arguments.settings)
-    frames, at_rate = (Limits.frames, FRAMES_AT_RATE) if arguments.max_frames is None else (arguments.max_frames, None)
+    frames = Limits.frames if arguments.max_frames is None else arguments.max_frames
+    frames_at_rate = FRAMES_AT_RATE if arguments.max_frames is None else None
     limits = Limits(arguments.max_megabytes, frames, arguments.max_side, wait)
     if missing := [name for name in _LIBRARIES if importlib.util.find_spec(name) is None]:
         raise ConfigError(f"serve needs {joined(missing)}. Type: {install_command('medvid-deploy[serve]')}")
     from medvid_deploy.serve.api.routes import OPENAPI
     from medvid_deploy.serve.server import serve
 
-    password = os.environ.get(PASSWORD) or (secrets.token_urlsafe(12) if arguments.password else "")
+    password = os.environ.get(PASSWORD_VARIABLE) or (secrets.token_urlsafe(12) if arguments.password else "")
     token = "" if password else secrets.token_urlsafe(24)
     with listen(arguments.host, arguments.port) as listener:
         host, port = listener.getsockname()[:2]
         address = ipaddress.ip_address(host)
-        shown = socket.gethostname() if address.is_unspecified else f"[{host}]" if address.version == 6 else host
-        lines = [] if address.is_loopback else [f"warning  {_EXPOSED}"]
+        if address.is_unspecified:
+            url_host = socket.gethostname()
+        elif address.version == 6:
+            url_host = f"[{host}]"
+        else:
+            url_host = host
+        lines = [] if address.is_loopback else [f"warning  {_EXPOSURE_WARNING}"]
         if password:
-            lines.append(f"password {f'as in {PASSWORD}' if os.environ.get(PASSWORD) else password}; any user name")
-        root = f"http://{shown}:{port}/{token}".removesuffix("/")
+            password_text = f"as in {PASSWORD_VARIABLE}" if os.environ.get(PASSWORD_VARIABLE) else password
+            lines.append(f"password {password_text}; any user name")
+        root = f"http://{url_host}:{port}/{token}".removesuffix("/")
         lines.append(f"page     {root}/ ({'keep it to yourself; ' if token else ''}Ctrl-C stops it)")
         lines.append(f"api      {root}{OPENAPI}")
         serve(
@@ -109,6 +117,6 @@ def run(arguments: argparse.Namespace) -> None:
             "\n".join(lines),
             token=token,
             adapt=adapt,
-            frames_at_rate=at_rate,
+            frames_at_rate=frames_at_rate,
             precision=arguments.precision,
         )

@@ -1,4 +1,4 @@
-"""What the server takes."""
+"""The server's limits on uploads and on waiting time."""
 
 from dataclasses import dataclass
 
@@ -6,14 +6,14 @@ from medvid.audience import for_commands
 from medvid_core.errors import ConfigError, DataError
 
 FRAMES_AT_RATE = 500_000
-"""The usual limit for a model with ``clip.rate``, which analyses few of the frames: over five hours at 25 fps."""
+"""The default frame limit for a model with ``clip.rate``, which subsamples the video: over five hours at 25 fps."""
 
-CALLERS = 16
-"""Programs whose clips the server holds at one time; as many pages again."""
+MAX_CONCURRENT_REQUESTS = 16
+"""The number of clips that the server holds at one time, separately for the API and for the page."""
 
 
 class TooLargeError(DataError):
-    """A clip beyond the limits."""
+    """A clip exceeds the limits."""
 
 
 @dataclass(frozen=True)
@@ -21,10 +21,10 @@ class Limits:
     """The largest clip, and the longest wait.
 
     Attributes:
-        megabytes: of its file, also when that is unpacked, in millions of bytes.
-        frames: number of its frames.
-        side: height and width of a frame, in pixels.
-        wait: seconds for which the clip of a program waits for its turn.
+        megabytes: the size of the file, also after decompression, in millions of bytes.
+        frames: the number of frames.
+        side: the height and the width of a frame, in pixels.
+        wait: the seconds for which an API request may wait in the queue.
     """
 
     megabytes: int = 200
@@ -44,14 +44,14 @@ class Limits:
 
     @property
     def too_large(self) -> str:
-        """The sentence for a file with more than `megabytes`."""
-        return f"The file has more than {self.megabytes} MB. Shorten the clip{_offer_option('megabytes')}."
+        """The error message for a file with more than `megabytes`."""
+        return f"The file has more than {self.megabytes} MB. Shorten the clip{_suggest_option('megabytes')}."
 
     def check_unpacked(self, size: int) -> None:
         """Raise a `DataError` for a file that unpacks to too many bytes."""
         if size > self.bytes:
             raise TooLargeError(
-                f"Unpacked, the file has more than {self.megabytes} MB. Shorten the clip{_offer_option('megabytes')}."
+                f"Unpacked, the file has more than {self.megabytes} MB. Shorten the clip{_suggest_option('megabytes')}."
             )
 
     def check(self, frames: int, height: int, width: int) -> None:
@@ -59,11 +59,11 @@ class Limits:
         if max(height, width) > self.side:
             raise TooLargeError(
                 f"The clip has {width} × {height} pixels; the server takes {self.side} a side. "
-                f"Scale it down{_offer_option('side')}."
+                f"Scale it down{_suggest_option('side')}."
             )
         if frames > self.frames:
-            raise TooLargeError(f"The clip has more than {self.frames} frames. Shorten it{_offer_option('frames')}.")
+            raise TooLargeError(f"The clip has more than {self.frames} frames. Shorten it{_suggest_option('frames')}.")
 
 
-def _offer_option(limit: str) -> str:
+def _suggest_option(limit: str) -> str:
     return for_commands(f", or raise --max-{limit}")

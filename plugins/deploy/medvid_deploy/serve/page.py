@@ -1,4 +1,4 @@
-"""The page: its HTML, and the prompts in what a visitor has clicked. The folder ``scripts`` has what it does."""
+"""The demo page: renders its HTML, and converts a visitor's clicks to prompts. Its JavaScript is in ``scripts``."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -13,7 +13,7 @@ from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
 
 NOTICE = "Not a medical device. For research only: do not use it to diagnose or treat anyone."
-SYNTHETIC = "It was trained on synthetic clips: expect it to fail on real ones."
+SYNTHETIC_WARNING = "It was trained on synthetic clips: expect it to fail on real ones."
 
 Prompts = tuple[Mapping[str, Any], ...]
 
@@ -23,31 +23,31 @@ def render_page(info: ModelInfo, top: str, structures: Sequence[str], status: Ma
 
     Args:
         info: the model.
-        top: its `heading`.
-        structures: the classes that visitors can point at; empty if the model takes no prompts.
-        status: what the scripts must know of the server.
+        top: the HTML of its `render_heading`.
+        structures: the classes that visitors can prompt; empty if the model takes no prompts.
+        status: the server's limits and the model's fingerprint, for the scripts.
     """
-    values = {"name": _name(info), "top": Markup(top), "structures": structures, "status": status}
+    values = {"name": _get_short_name(info), "top": Markup(top), "structures": structures, "status": status}
     return render("medvid_deploy/serve/page.html", **values)
 
 
-def heading(info: ModelInfo, intended_use: str, synthetic: bool, members: Sequence[ModelInfo] = ()) -> str:
-    """Return the top of the page; ``members`` are the models whose answers are averaged, if there are several."""
-    top = render(
+def render_heading(info: ModelInfo, intended_use: str, synthetic: bool, members: Sequence[ModelInfo] = ()) -> str:
+    """Return the HTML at the top of the page. ``members`` are the models of an ensemble, if it is one."""
+    html = render(
         "medvid_deploy/serve/heading.html",
-        name=_name(info),
+        name=_get_short_name(info),
         about_outputs=describe_outputs(info),
         intended_use=intended_use,
         training=describe_training(members or [info]),
         weights=info.weights,
-        caution=SYNTHETIC if synthetic or info.synthetic else "",
+        caution=SYNTHETIC_WARNING if synthetic or info.synthetic else "",
         notice=NOTICE,
     )
-    return str(top)
+    return str(html)
 
 
 def list_structures(prompted: OutputSpec | None) -> list[str]:
-    """Return the classes that visitors can point at, given the masks that take prompts."""
+    """Return the classes that visitors can prompt, given the segmentation output that takes prompts."""
     return list(foreground(prompted.classes).values()) if prompted else []
 
 
@@ -62,29 +62,31 @@ def read_gestures(gestures: Sequence[Mapping[str, Any]], structures: Sequence[st
         index = gesture.get("structure")
         if not isinstance(index, int) or not 0 <= index < len(structures):
             raise DataError("The model knows no such structure. Reload the page.")
-        prompts = with_prompt(prompts, gesture, structures[index], bool(gesture.get("inside")))
+        prompts = add_gesture(prompts, gesture, structures[index], bool(gesture.get("inside")))
     return prompts
 
 
-def with_prompt(prompts: Prompts, gesture: Any, name: str, inside: bool) -> Prompts:
-    """Add what ``viewer.js`` reports: a ``frame``, and a ``point`` (x, y) or a ``box``, in pixels of the source.
+def add_gesture(prompts: Prompts, gesture: Any, class_name: str, is_positive: bool) -> Prompts:
+    """Append a gesture from ``viewer.js``: a ``frame``, and a ``point`` (x, y) or a ``box``, in pixels of the source.
 
     A box replaces an earlier one for the same frame and class.
 
     Raises:
-        DataError: the report is something else.
+        DataError: the gesture is neither a point nor a box.
     """
     try:
-        entry: dict[str, Any] = {"frame": int(gesture["frame"]), "class": name}
+        entry: dict[str, Any] = {"frame": int(gesture["frame"]), "class": class_name}
         if "box" not in gesture:
             x, y = map(float, gesture["point"])
-            return (*prompts, entry | {"points": [[x, y]], "labels": [int(inside)]})
+            return (*prompts, entry | {"points": [[x, y]], "labels": [int(is_positive)]})
         left, top, right, bottom = map(float, gesture["box"])
     except (KeyError, TypeError, ValueError, OverflowError) as error:
         raise DataError("That was neither a point nor a box. Drop the clip again.") from error
-    kept = [old for old in prompts if "box" not in old or (old["frame"], old["class"]) != (entry["frame"], name)]
-    return (*kept, entry | {"box": [left, top, right, bottom]})
+    other_prompts = [
+        old for old in prompts if "box" not in old or (old["frame"], old["class"]) != (entry["frame"], class_name)
+    ]
+    return (*other_prompts, entry | {"box": [left, top, right, bottom]})
 
 
-def _name(info: ModelInfo) -> str:
+def _get_short_name(info: ModelInfo) -> str:
     return info.name.rpartition("/")[2]

@@ -1,4 +1,4 @@
-"""The routes that the page itself calls. They keep nothing between requests: the browser holds clips and results."""
+"""The routes of the demo page. They are stateless: the browser holds the clips and the results."""
 
 # no postponed annotations: FastAPI evaluates those of the routes
 from pathlib import Path
@@ -12,7 +12,7 @@ from medvid.audience import address_visitor
 from medvid.media.formats import clip_suffixes
 from medvid_core.errors import DataError
 from medvid_deploy.serve.api.request import parse_prompts, receive_clip
-from medvid_deploy.serve.calls import Callers, answer_disk_error, refuse
+from medvid_deploy.serve.calls import RequestPool, handle_disk_error, make_error_response
 from medvid_deploy.serve.clips import Clip
 from medvid_deploy.serve.page import list_structures, read_gestures, render_page
 from medvid_deploy.serve.trial import Trial
@@ -21,11 +21,11 @@ STATUS = "/page/status"
 RESULT = "/page/result"
 
 
-def create_page(trial: Trial, top: str) -> FastAPI:
-    """Return the page and its routes; ``top`` is its `heading`."""
-    limits = trial.limits
-    structures = list_structures(trial.prompted)
-    fingerprint = trial.fingerprint_model()
+def create_page(service: Trial, heading_html: str) -> FastAPI:
+    """Return the FastAPI application of the page."""
+    limits = service.limits
+    structures = list_structures(service.prompted)
+    fingerprint = service.fingerprint_model()
     with address_visitor():
         too_large = limits.too_large
     status = {
@@ -36,16 +36,16 @@ def create_page(trial: Trial, top: str) -> FastAPI:
         "limits": f"Video, DICOM or NIfTI, each up to {limits.megabytes} MB, {limits.frames:,} frames and "
         f"{limits.side:,} pixels a side.",
     }
-    document = render_page(trial.info, top, structures, status)
-    callers = Callers(trial)
+    document = render_page(service.info, heading_html, structures, status)
+    request_pool = RequestPool(service)
     app = FastAPI(
-        exception_handlers={HTTPException: _answer_error, OSError: answer_disk_error},
+        exception_handlers={HTTPException: _handle_http_error, OSError: handle_disk_error},
         openapi_url=None,
         redirect_slashes=False,
     )
 
     async def require_same_model(model: str = "") -> None:
-        """A page that has outlived its server must not show another model's results under its heading."""
+        """Reject a page that was loaded before the server was restarted with another model."""
         if model != fingerprint:
             raise HTTPException(409, "The page was made for another model. Reload it.")
 
@@ -58,7 +58,7 @@ def create_page(trial: Trial, top: str) -> FastAPI:
         return JSONResponse(status)
 
     @app.post(RESULT, dependencies=[Depends(require_same_model)])
-    async def predict(request: Request, folder: Annotated[Path, Depends(callers.admit)]) -> JSONResponse:
+    async def predict(request: Request, folder: Annotated[Path, Depends(request_pool.admit)]) -> JSONResponse:
         upload = folder / "upload"
         with address_visitor():
             ending, gestures = await receive_clip(request, upload, limits)
@@ -68,11 +68,11 @@ def create_page(trial: Trial, top: str) -> FastAPI:
             raise HTTPException(422, str(error)) from None
         clip = Clip(f"clip{ending}", upload.read_bytes(), prompts)
         upload.unlink()
-        html = await callers.run_while_wanted(lambda unwanted: trial.answer(clip, unwanted), request)
+        html = await request_pool.run_cancellable(lambda cancelled: service.answer(clip, cancelled), request)
         return JSONResponse({"html": html})
 
     return app
 
 
-async def _answer_error(request: Request, error: HTTPException) -> JSONResponse:
-    return await refuse(request, error.status_code, error.detail)
+async def _handle_http_error(request: Request, error: HTTPException) -> JSONResponse:
+    return await make_error_response(request, error.status_code, error.detail)

@@ -1,4 +1,4 @@
-"""Run the page until it is stopped, and leave nothing behind."""
+"""Start the server for a model, and clean up its temporary files when it stops."""
 
 import ipaddress
 import os
@@ -19,7 +19,7 @@ from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.page_routes import create_page
 from medvid_deploy.serve.trial import Trial
-from medvid_deploy.serve.workspace import UPLOADS, workspace
+from medvid_deploy.serve.workspace import UPLOADS, open_workspace
 from medvid_standard.hosting import on_stop, run_server
 
 
@@ -39,9 +39,9 @@ def serve(
 
     Args:
         run: a run directory, a model file, or the folder of a cross-validation.
-        listener: where requests arrive.
+        listener: the listening socket.
         limits: the largest clip.
-        password: what visitors must know; empty for none.
+        password: what visitors must enter; empty for none.
         announcement: printed once the page is built.
         token: what the path of every request must begin with; empty for none.
         adapt: ``clip.adapt``, for all clips.
@@ -57,24 +57,24 @@ def serve(
     loaded = predictor.stored
     for note in predictor.unused_calibrations():
         print(f"note     {note}")
-    intended_use, synthetic = purpose(loaded.runs[0] if loaded.runs else loaded.home)
-    top = page.heading(predictor.info, intended_use, synthetic, list(map(describe, predictor.members)))
+    intended_use, synthetic = read_intended_use(loaded.runs[0] if loaded.runs else loaded.home)
+    heading_html = page.render_heading(predictor.info, intended_use, synthetic, list(map(describe, predictor.members)))
     on_stop(signal.default_int_handler)
-    with workspace() as folder:
-        os.environ[KEY_FILE] = str(folder / "key")  # the page's pseudonyms need not last
+    with open_workspace() as folder:
+        os.environ[KEY_FILE] = str(folder / "key")  # a temporary key: the page's pseudonyms need not be stable
         (folder / "key").write_text(secrets.token_hex(32), "ascii")
-        trial = Trial(predictor.model, folder / UPLOADS, limits, adapt=adapt)
+        service = Trial(predictor.model, folder / UPLOADS, limits, adapt=adapt)
         loopback = ipaddress.ip_address(listener.getsockname()[0]).is_loopback
-        api = create_api(trial, intended_use, synthetic, bool(password), token)
-        app = Guard(create_page(trial, top), api, loopback, password, token)
+        api = create_api(service, intended_use, synthetic, bool(password), token)
+        app = Guard(create_page(service, heading_html), api, loopback, password, token)
         try:
             run_server(app, listener, announcement)
         finally:
-            trial.stop()
+            service.stop()
 
 
-def purpose(home: Path) -> tuple[str, bool]:
-    """Return the intended use of the model in a folder, and whether it is known to have learnt from synthetic clips."""
+def read_intended_use(home: Path) -> tuple[str, bool]:
+    """Return the intended use of the model in a folder, and whether it is known to be trained on synthetic clips."""
     if (home / MANIFEST).is_file():
         manifest = read_manifest(home, home)
         return manifest.intended_use, manifest.synthetic

@@ -1,4 +1,4 @@
-"""Run a model on one clip as ``predict`` does. Files exist only while that lasts."""
+"""The server's inference queue: runs a model on one clip at a time, as ``predict`` does, in a temporary folder."""
 
 import os
 import tempfile
@@ -29,18 +29,18 @@ from medvid_core.io.json import write_json
 from medvid_core.remarks import Remark, make_remarks
 from medvid_core.tasks import masks_of
 from medvid_deploy.serve import view
-from medvid_deploy.serve.clips import Clip, checked
+from medvid_deploy.serve.clips import Clip, validate_clip
 from medvid_deploy.serve.limits import Limits
 
-_STOPPED = "The server was stopped."
+_STOPPED_MESSAGE = "The server was stopped."
 
 
 class BusyError(MedvidError):
-    """A clip that has waited for its turn in vain."""
+    """A request timed out while it waited for the model."""
 
 
 class Trial:
-    """A model that answers one clip at a time, in the order of their arrival.
+    """A model behind a first-in, first-out queue, so that it processes one clip at a time.
 
     Args:
         model: made by medvid.
@@ -49,7 +49,7 @@ class Trial:
         adapt: ``clip.adapt``, for all clips.
 
     Attributes:
-        prompted: the masks that visitors can point at; None if the model takes no prompts.
+        prompted: the segmentation output that visitors can prompt; None if the model takes no prompts.
     """
 
     def __init__(self, model: nn.Module, folder: Path, limits: Limits, *, adapt: bool | None = None) -> None:
@@ -59,24 +59,24 @@ class Trial:
         self.folder = folder
         self.limits = limits
         self.prompted = masks_of(self.info.outputs) if self.info.spec.prompts else None
-        self._changed = threading.Condition()
-        self._stopped = False
-        self._line: list[threading.Event] = []  # whether each clip is given up; the first has its turn
+        self._queue_changed = threading.Condition()
+        self._is_stopped = False
+        self._queue: list[threading.Event] = []  # each request's cancellation event; the first one is running
 
     def fingerprint_model(self) -> str:
         """Return a hash of all that determines the results, which is the same after a restart with the same model."""
         return hash_of(made_by(self.predictor.model, **self._settings))
 
-    def answer(self, clip: Clip, unwanted: threading.Event | None = None) -> str:
-        """Return the result for a visitor as HTML, with its video inside. ``unwanted`` is for `giving_up`.
+    def answer(self, clip: Clip, cancelled: threading.Event | None = None) -> str:
+        """Return the result for the page as HTML, with an embedded video. ``cancelled`` is for `cancel_request`.
 
         Raises:
             DataError: the clip cannot be used; the text names no folder.
         """
-        with address_visitor(), self.turn(unwanted or threading.Event()) as folder:
+        with address_visitor(), self.turn(cancelled or threading.Event()) as folder:
             file = folder / clip.name
             file.write_bytes(clip.content)
-            case = checked(file, self.limits)
+            case = validate_clip(file, self.limits)
             try:
                 predicted = self.predict(file, clip.prompts)
             except StoppedError:
@@ -85,69 +85,71 @@ class Trial:
                 if self.prompted is None:
                     raise
                 # some models find nothing until they are prompted; a damaged clip fails again here
-                why = Remark("finding", f"No result yet: {_without(folder, str(error))}")
-                predicted = Predicted(folder=folder, prediction=Prediction(case=case, outputs=(), remarks=(why,)))
+                remark = Remark("finding", f"No result yet: {_remove_folder_path(folder, str(error))}")
+                predicted = Predicted(folder=folder, prediction=Prediction(case=case, outputs=(), remarks=(remark,)))
             return view.render_result(predicted, clip.prompts, self.prompted)
 
     def stop(self) -> None:
-        """End the prediction that is running at its next layer, wait until its files are gone, and refuse others."""
-        self._stopped = True
-        with register_module_forward_pre_hook(self._require_wanted), self._changed:
-            self._changed.wait_for(lambda: not self._line)
+        """Abort the running prediction at its next layer, wait until its files are gone, and refuse new requests."""
+        self._is_stopped = True
+        with register_module_forward_pre_hook(self._raise_if_cancelled), self._queue_changed:
+            self._queue_changed.wait_for(lambda: not self._queue)
 
     @contextmanager
-    def giving_up(self, unwanted: threading.Event) -> Iterator[None]:
-        """End a `turn`, or the wait for it. While the block lasts, its prediction stops at the next layer."""
-        with self._changed:
-            unwanted.set()
-            self._changed.notify_all()
-        with register_module_forward_pre_hook(self._require_wanted):
+    def cancel_request(self, cancelled: threading.Event) -> Iterator[None]:
+        """Cancel a running or queued request. While the context is active, its prediction stops at the next layer."""
+        with self._queue_changed:
+            cancelled.set()
+            self._queue_changed.notify_all()
+        with register_module_forward_pre_hook(self._raise_if_cancelled):
             yield
 
     @contextmanager
-    def turn(self, unwanted: threading.Event, wait_s: float | None = None) -> Iterator[Path]:
+    def turn(self, cancelled: threading.Event, wait_s: float | None = None) -> Iterator[Path]:
         """Wait until the model is free, and yield a folder that is removed afterwards.
 
         Args:
-            unwanted: a new event, for `giving_up`.
-            wait_s: the longest wait; None: any.
+            cancelled: a new event, for `cancel_request`.
+            wait_s: the timeout in seconds; None for no timeout.
 
         Raises:
-            DataError: in place of any of medvid's errors, which is its cause; the text names no folder.
+            DataError: wraps any of medvid's errors, which becomes its cause; the message names no folder.
         """
-        with self._changed:
-            if self._stopped:  # its folder may be gone
-                raise DataError(_STOPPED) from StoppedError(_STOPPED)
-            self._line.append(unwanted)
-            in_time = self._changed.wait_for(lambda: self._line[0] is unwanted or unwanted.is_set(), wait_s)
+        with self._queue_changed:
+            if self._is_stopped:  # its folder may be gone
+                raise DataError(_STOPPED_MESSAGE) from StoppedError(_STOPPED_MESSAGE)
+            self._queue.append(cancelled)
+            is_in_time = self._queue_changed.wait_for(lambda: self._queue[0] is cancelled or cancelled.is_set(), wait_s)
         try:
-            if not in_time or unwanted.is_set():
+            if not is_in_time or cancelled.is_set():
                 busy = BusyError(f"The model was busy for {wait_s} s. Send the clip again later, or raise --max-wait.")
                 raise DataError(str(busy)) from busy
-            with use_card(self.predictor.device), self._scratch() as folder:
-                self._require_wanted()
+            with use_card(self.predictor.device), self._open_scratch_folder() as folder:
+                self._raise_if_cancelled()
                 yield folder
         finally:
-            with self._changed:
-                self._line.remove(unwanted)
-                self._changed.notify_all()
+            with self._queue_changed:
+                self._queue.remove(cancelled)
+                self._queue_changed.notify_all()
 
-    def _require_wanted(self, *_: object) -> None:
-        if self._stopped:
-            raise StoppedError(_STOPPED)
-        if any(first.is_set() for first in self._line[:1]):
+    def _raise_if_cancelled(self, *_: object) -> None:
+        """Raise if the server stops or the running request is cancelled. It also serves as a forward pre-hook."""
+        if self._is_stopped:
+            raise StoppedError(_STOPPED_MESSAGE)
+        if any(running.is_set() for running in self._queue[:1]):
             raise StoppedError("The caller has hung up.")
 
     @contextmanager
-    def _scratch(self) -> Iterator[Path]:
+    def _open_scratch_folder(self) -> Iterator[Path]:
+        """Yield a temporary folder, and remove its path from the messages of medvid's errors."""
         holding = hold_frames() if masks_of(self.info.outputs) else nullcontext()
         with tempfile.TemporaryDirectory(dir=self.folder) as folder, holding:
             try:
                 yield Path(folder)
             except Exception as error:
-                _clear_frames(error)
+                _clear_tracebacks(error)
                 if isinstance(error, MedvidError):
-                    raise DataError(_without(Path(folder), str(error))) from error
+                    raise DataError(_remove_folder_path(Path(folder), str(error))) from error
                 raise
             finally:
                 release_files()
@@ -157,30 +159,30 @@ class Trial:
         folder = file.parent
         videos = self.predictor.open(file, settings=self._settings, cache=folder / "cache").by_study()
         write_json(folder / "prompts.json", {"prompts": prompts})
-        pointed = videos.read_prompts(folder / "prompts.json") if prompts else {}
-        ready = videos.prepare(videos.opened.keep_refused())
-        if not ready.cases:
-            raise DataError(" ".join(ready.failed.values()))
-        ((case, _),) = ready.cases
+        prompts_by_case = videos.read_prompts(folder / "prompts.json") if prompts else {}
+        prepared = videos.prepare(videos.opened.keep_refused())
+        if not prepared.cases:
+            raise DataError(" ".join(prepared.failed.values()))
+        ((case, _),) = prepared.cases
         if case.assessment and case.assessment.refusal:
             raise DataError(case.assessment.refusal)
-        if not pointed:
+        if not prompts_by_case:
             check_positions(videos.predictor, [case], videos.windows)
-        predicted = predict_into(folder, videos.predictor, case, videos.windows, pointed.get(case.case_id))
-        notes = [*videos.notes, *ready.notes, *videos.found[0].notes]
+        predicted = predict_into(folder, videos.predictor, case, videos.windows, prompts_by_case.get(case.case_id))
+        notes = [*videos.notes, *prepared.notes, *videos.found[0].notes]
         notes += format_notes(videos.found, videos.windows.clip.black_out)
-        notes += [note for own in pointed.values() for note in own.notes]
-        remarks = make_remarks("note", (_without(folder, str(note)) for note in notes))
+        notes += [note for case_prompts in prompts_by_case.values() for note in case_prompts.notes]
+        remarks = make_remarks("note", (_remove_folder_path(folder, str(note)) for note in notes))
         return replace(predicted, prediction=predicted.prediction.add_remarks(remarks))
 
 
-def _clear_frames(error: BaseException | None) -> None:
-    """Drop the variables in the tracebacks of an error and of those before it: they may hold a mapped file."""
+def _clear_tracebacks(error: BaseException | None) -> None:
+    """Clear the local variables in the tracebacks of an exception chain: they may keep a memory-mapped file open."""
     while error is not None:
         traceback.clear_frames(error.__traceback__)
         error = error.__context__
 
 
-def _without(folder: Path, text: str) -> str:
-    """Return a message without the folder."""
+def _remove_folder_path(folder: Path, text: str) -> str:
+    """Remove a folder's path from a message."""
     return text.replace(f"{folder}{os.sep}", "").replace(f"{folder.as_posix()}/", "")

@@ -1,4 +1,4 @@
-"""A prediction as HTML: the card of ``predictions.html``, beside a video that ``viewer.js`` plays."""
+"""Render a prediction as HTML: the card of ``predictions.html``, beside a video that ``viewer.js`` plays."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -29,20 +29,21 @@ from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 
-SHORTEST, LONGEST = 512, 960
-"""Sides of the video that is shown, in pixels."""
+MIN_SIDE_PX = 512
+MAX_SIDE_PX = 960
+"""The limits for the sides of the displayed video, in pixels."""
 
-_MOST_PICTURES = 1000
-"""Of a longer video without masks or points, the page shows only so many frames, each at its own time."""
+_MAX_SHOWN_FRAMES = 1000
+"""A longer video without masks or points is subsampled to this many frames, each shown at its original time."""
 
 
 def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], prompted: OutputSpec | None) -> Markup:
-    """Return everything that the page shows of a clip. Its video rests at the last prompt, and plays if there is none.
+    """Return the HTML of a clip's result. Its video is paused at the last prompt, and plays if there is none.
 
     Args:
         predicted: its folder must still exist.
-        prompts: what the visitor has pointed at, as in a file of prompts.
-        prompted: the masks that they can point at; None if the model takes no prompts.
+        prompts: the visitor's clicks and boxes, as in a file of prompts.
+        prompted: the segmentation output that can be prompted; None if the model takes no prompts.
 
     Raises:
         DataError: a frame cannot be read.
@@ -51,7 +52,7 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
     card = make_card(predicted.prediction)
     remarks = [_punctuate(remark) for remark in card.remarks]
     height, width = image_size(case.streams["video"])
-    video, fps = _draw_video(predicted, fitted_size(height, width, SHORTEST, LONGEST, case.shown_aspect))
+    video, fps = _render_video(predicted, fitted_size(height, width, MIN_SIDE_PX, MAX_SIDE_PX, case.shown_aspect))
     timelines = predicted.prediction.shown_timelines
     is_playable = not all(timeline.is_still for timeline in timelines)
     classes = prompted.classes if prompted else ()
@@ -68,7 +69,7 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
         prompts=prompts,
         colours={name: to_hex(palette(len(classes))[value]) for value, name in foreground(classes).items()},
         timelines=map(render_timeline, timelines),
-        segments=[_show_segments(case, timeline, card.doubt) for timeline in timelines if choose_cards(timeline)],
+        segments=[_render_segments(case, timeline, card.doubt) for timeline in timelines if choose_cards(timeline)],
         playback=time_frames(case, range(case.frames)) if is_playable else None,
         curves=_plot_curves(predicted),
     )
@@ -80,45 +81,45 @@ def _punctuate(remark: Remark) -> Remark:
     return replace(remark, text=text if text.endswith((".", "?", "!")) else f"{text}.")
 
 
-def _show_segments(case: Case, timeline: Timeline, doubt: str) -> Markup:
+def _render_segments(case: Case, timeline: Timeline, warning: str) -> Markup:
     sheet, shape = draw_segment_pictures(case, timeline)
-    return render_cards(timeline, data_uri(sheet, "image/jpeg"), shape, doubt)
+    return render_cards(timeline, data_uri(sheet, "image/jpeg"), shape, warning)
 
 
 def _plot_curves(predicted: Predicted) -> Markup:
-    """Return the curves of all that has no timeline, each with a cursor that ``viewer.js`` moves over its span."""
-    found = predicted.prediction
-    outputs = [output for output in found.outputs if not has_segments(output)]
-    plotted = replace(found, outputs=outputs, pixels=found.pixels if found.organ_areas else None)
+    """Plot the outputs that have no timeline, each with a cursor that ``viewer.js`` moves during playback."""
+    prediction = predicted.prediction
+    outputs = [output for output in prediction.outputs if not has_segments(output)]
+    plotted = replace(prediction, outputs=outputs, pixels=prediction.pixels if prediction.organ_areas else None)
     if not plotted.curves:
         return Markup()
     charts = [replace(chart, has_cursor=True) for chart in plotted.frame_charts]
     return render_charts([*charts, *plotted.forecast_charts], "The answers over time")
 
 
-def _draw_video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, float]:
-    """Return the frames with all that has a place in them, as the address of a video; and its frames per second.
+def _render_video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, float]:
+    """Render the frames with their overlays. Return the video as a data URI, and its frames per second.
 
-    With masks, the video is twice as high as ``size``: its lower half, which the page can show instead, lacks them.
+    With masks, the video is twice as high as ``size``: its lower half, which the page can show instead, has no masks.
     """
     case = predicted.case
     masks = masks_of(predicted.outputs)
-    others = without_masks(predicted.outputs)
-    shown = list(range(case.frames))
+    other_outputs = without_masks(predicted.outputs)
+    frame_indices = list(range(case.frames))
     times_s = case.times_s
-    if case.frames > _MOST_PICTURES and not masks and not any(task_of(output).located for output in others):
-        shown = np.linspace(0, case.frames - 1, _MOST_PICTURES).round().astype(int).tolist()
-        times_s = tuple(times_s[number] if times_s else number / (case.fps or shown_fps(None)) for number in shown)
+    if case.frames > _MAX_SHOWN_FRAMES and not masks and not any(task_of(output).located for output in other_outputs):
+        frame_indices = np.linspace(0, case.frames - 1, _MAX_SHOWN_FRAMES).round().astype(int).tolist()
+        times_s = tuple(times_s[index] if times_s else index / (case.fps or shown_fps(None)) for index in frame_indices)
     with VideoWriter(predicted.folder / "page.webm", case.fps, times_s=times_s) as writer:
-        for number, image in zip(shown, iterate_shown(case, shown), strict=True):
+        for index, image in zip(frame_indices, iterate_shown(case, frame_indices), strict=True):
             if predicted.scored:
-                picture = np.asarray(marked(image, number, predicted.scored, others, size))
+                rendered = np.asarray(marked(image, index, predicted.scored, other_outputs, size))
             else:
-                picture = resize_image(image, size)
+                rendered = resize_image(image, size)
             if masks:
-                mask = read_mask(predicted.masks[number])
-                picture = np.concatenate([with_prediction(picture, mask, len(masks.classes)), picture])
-            writer.append(picture)
+                mask = read_mask(predicted.masks[index])
+                rendered = np.concatenate([with_prediction(rendered, mask, len(masks.classes)), rendered])
+            writer.append(rendered)
     return data_uri(writer.path.read_bytes(), "video/webm"), writer.fps
 
 

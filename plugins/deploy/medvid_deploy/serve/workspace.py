@@ -1,4 +1,4 @@
-"""The one folder in which the server has files, and how it is removed."""
+"""The server's temporary folder, which is removed even after a crash."""
 
 import shutil
 import tempfile
@@ -9,23 +9,24 @@ from pathlib import Path
 from medvid.system.private import remove_after_exit
 from medvid_core.io.files import NoLocksError, locked
 
-PREFIX, UPLOADS = "medvid-serve-", "uploads"
+PREFIX = "medvid-serve-"
+UPLOADS = "uploads"
 ABANDONED_S = 60.0
-"""An upload or a download that has not moved for this long is given up."""
+"""An upload or a download that makes no progress for this many seconds is aborted."""
 
 
 @contextmanager
-def workspace() -> Iterator[Path]:
-    """Yield a temporary folder, for its owner only, with a folder `UPLOADS` that is made once it is locked.
+def open_workspace() -> Iterator[Path]:
+    """Yield a private temporary folder. Its subfolder `UPLOADS` is created only once the folder is locked.
 
     If this process is killed, a second one removes the folder. Folders that outlived both are removed first.
     """
-    for old in Path(tempfile.gettempdir()).glob(f"{PREFIX}*/{UPLOADS}"):
+    for old_uploads in Path(tempfile.gettempdir()).glob(f"{PREFIX}*/{UPLOADS}"):
         with suppress(OSError):  # another user's
-            with locked(old.with_name("lock")) as free:
+            with locked(old_uploads.with_name("lock")) as is_unused:
                 pass
-            if free:
-                shutil.rmtree(old.parent)
+            if is_unused:
+                shutil.rmtree(old_uploads.parent)
     with tempfile.TemporaryDirectory(prefix=PREFIX) as name, ExitStack() as stack:
         folder = Path(name).resolve()
         stack.enter_context(remove_after_exit(folder))

@@ -1,1 +1,1 @@
-"""The routes through which programs call a model."""
+"""The HTTP API of ``medvid-run serve``."""

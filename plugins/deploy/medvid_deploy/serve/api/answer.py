@@ -1,4 +1,4 @@
-"""A model and its predictions as JSON."""
+"""JSON responses of the API: the description of a model, and its predictions for a clip."""
 
 import math
 import zipfile
@@ -25,13 +25,13 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import ends, masks_of, task_of
 from medvid_deploy.serve.api import schema
 from medvid_deploy.serve.api.masks import encode_masks
-from medvid_deploy.serve.limits import CALLERS
+from medvid_deploy.serve.limits import MAX_CONCURRENT_REQUESTS
 from medvid_deploy.serve.page import NOTICE
 from medvid_deploy.serve.trial import Trial
 
 
-def _encode(content: BaseModel) -> bytes:
-    """Return JSON, with null for NaN and infinity. Rows may hold NumPy's numbers, and whatever a plugin puts there."""
+def _encode_json(content: BaseModel) -> bytes:
+    """Encode a response as JSON, with null for NaN and infinity. NumPy values and plugins' objects are converted."""
 
     def to_plain(value: object) -> object:
         return value.tolist() if isinstance(value, np.generic | np.ndarray) else str(value)
@@ -39,9 +39,9 @@ def _encode(content: BaseModel) -> bytes:
     return content.model_dump_json(by_alias=True, fallback=to_plain).encode()
 
 
-def describe_model(trial: Trial, intended_use: str, synthetic: bool) -> schema.Model:
-    """Return what a program needs to know of a model. Its settings are left out, since they may hold paths."""
-    info = trial.info
+def describe_model(service: Trial, intended_use: str, synthetic: bool) -> schema.Model:
+    """Return the API's description of a model. Its settings are omitted, since they may hold paths."""
+    info = service.info
     outputs = [
         schema.Output(
             name=output.name,
@@ -61,43 +61,47 @@ def describe_model(trial: Trial, intended_use: str, synthetic: bool) -> schema.M
         cautions=list(list_model_cautions(info)),
         weights={key: info.weights[key] or "unknown" for key in ("name", "terms")} if info.weights else None,
         outputs=outputs,
-        prompts=trial.prompted is not None,
+        prompts=service.prompted is not None,
         prepared=bool(info.preprocess),
         endings=list(clip_suffixes()),
-        limits=schema.Limits(**asdict(trial.limits), callers=CALLERS),
+        limits=schema.Limits(**asdict(service.limits), callers=MAX_CONCURRENT_REQUESTS),
     )
 
 
-def write_answer(file: Path, info: ModelInfo, predicted: Predicted, masks: str) -> None:
-    """Write the answer for a clip as JSON or, if ``masks`` is ``png``, as a ZIP; the masks go there one by one."""
-    answer = _answer(info, predicted)
+def write_response(file: Path, info: ModelInfo, predicted: Predicted, mask_format: str) -> None:
+    """Write the response for a clip as JSON or, if ``mask_format`` is ``png``, as a ZIP. Masks are streamed."""
+    response = _build_response(info, predicted)
     output = masks_of(predicted.outputs)
-    text = _encode(answer)
-    if masks == "png":
+    text = _encode_json(response)
+    if mask_format == "png":
         with zipfile.ZipFile(file, "w") as archive:
             archive.writestr("answer.json", text + b"\n")
             for frame, path in enumerate(predicted.masks):
                 archive.writestr(f"masks/{frame:05d}.png", path.read_bytes())
-    elif masks == "rle" and output:
+    elif mask_format == "rle" and output:
         with file.open("wb") as out:
             out.write(text.removesuffix(b"null}") + b"[")  # masks are the last field
-            for place, mask in enumerate(encode_masks(predicted.masks, output.mask_classes)):
-                out.write(b"," * bool(place) + _encode(mask))
+            for index, mask in enumerate(encode_masks(predicted.masks, output.mask_classes)):
+                if index > 0:
+                    out.write(b",")
+                out.write(_encode_json(mask))
             out.write(b"]}\n")
     else:
         file.write_bytes(text + b"\n")
 
 
-def _answer(info: ModelInfo, predicted: Predicted) -> schema.Answer:
-    case, masks = predicted.case, masks_of(predicted.outputs)
-    found = predicted.prediction
-    quality = found.quality
+def _build_response(info: ModelInfo, predicted: Predicted) -> schema.Answer:
+    """Return the response for a clip without its masks, which `write_response` appends."""
+    case = predicted.case
+    masks = masks_of(predicted.outputs)
+    prediction = predicted.prediction
+    quality = prediction.quality
     height, width = image_size(case.streams["video"])
     return schema.Answer(
         model=info.name,
         notice=NOTICE,
-        cautions=list(found.cautions),
-        notes=list(found.notes),
+        cautions=list(prediction.cautions),
+        notes=list(prediction.notes),
         clip=schema.Video(
             frames=case.frames,
             height=height,
@@ -106,60 +110,67 @@ def _answer(info: ModelInfo, predicted: Predicted) -> schema.Answer:
             times_s=list(case.times_s) or None,
             spacing_mm=list(case.spacing) if case.spacing else None,
             prepared=bool(info.preprocess),
-            frame_index=list(found.frame_index),
+            frame_index=list(prediction.frame_index),
         ),
-        classes={name: list(classes) for name, classes in found.classes.items()},
-        labels=dict(found.labels),
-        probabilities={name: dict(values) for name, values in found.probabilities.items()},
-        numbers=dict(found.numbers),
-        per_frame={name: values.tolist() for name, values in found.per_frame.items()},
-        points={name: values.tolist() for name, values in found.points.items()},
-        decisions=[schema.Decision(**asdict(each), positive=each.positive) for each in found.decisions],
-        measurements=list(_list_measurements(info, predicted, found)),
-        areas=_describe_areas(masks, found) if masks else None,
-        row=_nameless(found.row),
-        frame_rows=[_nameless(row) for row in found.frame_rows],
+        classes={name: list(classes) for name, classes in prediction.classes.items()},
+        labels=dict(prediction.labels),
+        probabilities={name: dict(values) for name, values in prediction.probabilities.items()},
+        numbers=dict(prediction.numbers),
+        per_frame={name: values.tolist() for name, values in prediction.per_frame.items()},
+        points={name: values.tolist() for name, values in prediction.points.items()},
+        decisions=[
+            schema.Decision(**asdict(decision), positive=decision.positive) for decision in prediction.decisions
+        ],
+        measurements=list(_list_measurements(info, predicted, prediction)),
+        areas=_describe_areas(masks, prediction) if masks else None,
+        row=_drop_case_id(prediction.row),
+        frame_rows=[_drop_case_id(row) for row in prediction.frame_rows],
         quality=schema.Quality(estimated_dice=round(quality.dice, 3), doubt=quality.doubt or None) if quality else None,
-        adapted=list(found.adaptation.steps) if found.adaptation else [],
-        segments={name: [schema.Segment(**asdict(each)) for each in own] for name, own in found.segments.items()},
-        lesions=list(found.lesions) if masks and masks.lesions else None,
-        events={Path(name).stem: rows for name, rows in found.event_tables.items()},
+        adapted=list(prediction.adaptation.steps) if prediction.adaptation else [],
+        segments={
+            name: [schema.Segment(**asdict(segment)) for segment in segments]
+            for name, segments in prediction.segments.items()
+        },
+        lesions=list(prediction.lesions) if masks and masks.lesions else None,
+        events={Path(name).stem: rows for name, rows in prediction.event_tables.items()},
         masks=None,
     )
 
 
-def _nameless(row: Mapping[str, Any]) -> schema.Row:
+def _drop_case_id(row: Mapping[str, Any]) -> schema.Row:
     return {name: value for name, value in row.items() if name != "case_id"}
 
 
-def _describe_areas(masks: OutputSpec, found: Prediction) -> schema.Areas:
-    mm2 = found.measurements.get("pixel_mm2")
-    unscaled = next((value.withheld for value in found.values if value.name == "pixel"), Reason.NO_SCALE)
-    areas = np.asarray(found.pixels) * (mm2 / 100 if mm2 else 1)
+def _describe_areas(masks: OutputSpec, prediction: Prediction) -> schema.Areas:
+    """Return each class's area per frame: in cm² if the pixel size is known, and otherwise in pixels."""
+    pixel_mm2 = prediction.measurements.get("pixel_mm2")
+    unscaled_reason = next((value.withheld for value in prediction.values if value.name == "pixel"), Reason.NO_SCALE)
+    areas = np.asarray(prediction.pixels) * (pixel_mm2 / 100 if pixel_mm2 else 1)
     return schema.Areas(
-        unit="cm²" if mm2 else "pixels",
-        unscaled=None if mm2 else unscaled,
+        unit="cm²" if pixel_mm2 else "pixels",
+        unscaled=None if pixel_mm2 else unscaled_reason,
         values={name: areas[:, value].tolist() for value, name in foreground(masks.classes).items()},
-        caveats=replace(found, measurements={}).caveats,
+        caveats=replace(prediction, measurements={}).caveats,
     )
 
 
-def _list_measurements(info: ModelInfo, predicted: Predicted, found: Prediction) -> Iterator[schema.Measurement]:
-    units = find_units(found)
+def _list_measurements(info: ModelInfo, predicted: Predicted, prediction: Prediction) -> Iterator[schema.Measurement]:
+    """Yield the values of regression outputs, and then the measurements that were derived from the predictions."""
+    units = find_units(prediction)
     for output in predicted.outputs:
         if output.task == "regression" and predicted.scored:
-            for number, name in enumerate(ends(output)):
-                value = found.numbers[name]
-                reason = found.withheld.get(name, "" if math.isfinite(value) else Reason.NO_ANSWER)
-                yield _describe_value(output, Value(output.classes[number], value, units[name], withheld=reason))
+            for column, name in enumerate(ends(output)):
+                value = prediction.numbers[name]
+                reason = prediction.withheld.get(name, "" if math.isfinite(value) else Reason.NO_ANSWER)
+                yield _describe_value(output, Value(output.classes[column], value, units[name], withheld=reason))
     source = masks_of(predicted.outputs) or predicted.outputs[0]
-    for measured in found.values:
+    for measured in prediction.values:
         if measured.title:
             yield _describe_value(source, measured, warn_of_measurements(info.agreement, [measured.column]))
 
 
-def _describe_value(output: OutputSpec, value: Value, unproven: Sequence[str] = ()) -> schema.Measurement:
-    caveats = dict.fromkeys(filter(None, [*value.caveats, value.caution, *unproven]))
+def _describe_value(output: OutputSpec, value: Value, agreement_warnings: Sequence[str] = ()) -> schema.Measurement:
+    caveats = dict.fromkeys(filter(None, [*value.caveats, value.caution, *agreement_warnings]))
     return schema.Measurement(
         output=output.name,
         name=value.name,

@@ -1,4 +1,4 @@
-"""Masks in COCO's run-length encoding: those of an answer, and those of prompts."""
+"""Conversion between masks and COCO's run-length encoding (RLE), for responses and for prompts."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -17,7 +17,7 @@ from medvid_standard.annotations.coco import unpack_runs
 
 
 def encode_masks(files: Sequence[Path], classes: Sequence[str]) -> Iterator[schema.Mask]:
-    """Yield each class that a frame shows; ``classes`` names the pixel values. One frame is in memory at a time."""
+    """Yield an RLE mask for each class in each frame. ``classes`` names the pixel values. Frames are read lazily."""
     from pycocotools import mask as coco
 
     for frame, file in enumerate(files):
@@ -30,26 +30,28 @@ def encode_masks(files: Sequence[Path], classes: Sequence[str]) -> Iterator[sche
                     name=name,
                     category_id=value,
                     area=int(coco.area(rle)),
-                    bbox=[int(each) for each in coco.toBbox(rle)],
+                    bbox=[int(coordinate) for coordinate in coco.toBbox(rle)],
                     segmentation=schema.Rle(size=list(mask.shape), counts=rle["counts"].decode()),
                 )
 
 
-def with_mask_files(prompts: Sequence[Mapping[str, Any]], folder: Path, limits: Limits) -> Iterator[Mapping[str, Any]]:
-    """Yield prompts as a file in ``folder`` would hold them: each mask becomes an image there.
+def save_prompt_masks(
+    prompts: Sequence[Mapping[str, Any]], folder: Path, limits: Limits
+) -> Iterator[Mapping[str, Any]]:
+    """Save each prompt's RLE mask as a PNG file in ``folder``, and yield the prompts with the file names instead.
 
     Raises:
         DataError: a mask is not RLE, or the masks are too large.
     """
-    pixels = 0
+    total_pixels = 0
     for number, prompt in enumerate(prompts):
         if prompt.get("mask") is None:
             yield prompt
             continue
         try:
             rle = schema.Rle.model_validate(prompt["mask"], strict=True)
-            pixels += rle.size[0] * rle.size[1]
-            if pixels > limits.bytes:  # they are held in memory together
+            total_pixels += rle.size[0] * rle.size[1]
+            if total_pixels > limits.bytes:  # they are held in memory together
                 raise TooLargeError(
                     f"Unpacked, the prompts' masks have more than {limits.megabytes} MB. Prompt fewer frames, or raise "
                     "--max-megabytes."
@@ -64,7 +66,7 @@ def with_mask_files(prompts: Sequence[Mapping[str, Any]], folder: Path, limits: 
 
 
 def decode_rle(rle: schema.Rle) -> Array:
-    """Return a mask as uint8 [H,W]. pycocotools trusts its input: it would read and write beyond the runs.
+    """Decode a mask to uint8 [H,W]. pycocotools is avoided: it does not validate its input, and may overrun buffers.
 
     Raises:
         ValueError: the runs do not fill the size.

@@ -1,4 +1,4 @@
-"""The routes for programs, in FastAPI. The guard has already checked host, origin, and token or password."""
+"""The FastAPI routes of the HTTP API. `Guard` has already checked the host, the origin, and the token or password."""
 
 # no postponed annotations: FastAPI evaluates those of the routes
 import asyncio
@@ -15,11 +15,11 @@ from starlette.types import Receive, Scope, Send
 from medvid.media.formats import clip_suffixes
 from medvid_deploy.serve import workspace
 from medvid_deploy.serve.api import schema
-from medvid_deploy.serve.api.answer import describe_model, write_answer
-from medvid_deploy.serve.api.masks import with_mask_files
-from medvid_deploy.serve.api.request import FORM, HOW, JSON, parse_prompts, receive_clip
-from medvid_deploy.serve.calls import Callers, answer_disk_error, refuse
-from medvid_deploy.serve.clips import checked, ending_by_content
+from medvid_deploy.serve.api.answer import describe_model, write_response
+from medvid_deploy.serve.api.masks import save_prompt_masks
+from medvid_deploy.serve.api.request import FORM, JSON, UPLOAD_ADVICE, parse_prompts, receive_clip
+from medvid_deploy.serve.calls import RequestPool, handle_disk_error, make_error_response
+from medvid_deploy.serve.clips import detect_suffix, validate_clip
 from medvid_deploy.serve.trial import Trial
 
 MODEL = "/api/v1/model"
@@ -27,11 +27,11 @@ PREDICT = "/api/v1/predict"
 OPENAPI = "/api/v1/openapi.json"
 ZIP = "application/zip"
 
-_ERRORS_OF_ALL = {
+_COMMON_ERRORS = {
     401: "The password is missing or wrong.",
     403: "The address lacks the token, or the request comes from another site, or names another host.",
 }
-_ERRORS_OF_PREDICT = {
+_PREDICT_ERRORS = {
     400: "A parameter, the form or the JSON of the prompts is malformed, or there is no clip.",
     408: "The upload has stalled.",
     411: "The request does not state its length.",
@@ -42,49 +42,53 @@ _ERRORS_OF_PREDICT = {
     503: "The model is busy with other clips, or the server is stopping. See Retry-After.",
 }
 
-_FILE = {"type": "string", "format": "binary"}
-_PROMPTS = {"type": "array", "items": {"$ref": "#/components/schemas/Prompt"}}
-_BODY = {
+_FILE_SCHEMA = {"type": "string", "format": "binary"}
+_PROMPTS_SCHEMA = {"type": "array", "items": {"$ref": "#/components/schemas/Prompt"}}
+_REQUEST_BODY = {
     "description": "The file itself, or a form that holds it.",
     "required": True,
     "content": {
-        "application/octet-stream": {"schema": _FILE},
+        "application/octet-stream": {"schema": _FILE_SCHEMA},
         FORM: {
-            "schema": {"type": "object", "required": ["clip"], "properties": {"clip": _FILE, "prompts": _PROMPTS}},
+            "schema": {
+                "type": "object",
+                "required": ["clip"],
+                "properties": {"clip": _FILE_SCHEMA, "prompts": _PROMPTS_SCHEMA},
+            },
             "encoding": {"prompts": {"contentType": JSON}},
         },
     },
 }
-"""FastAPI cannot derive this: the route reads its body itself, so that a clip is neither too long nor in memory."""
-_MASKS = (
+"""The OpenAPI request body. FastAPI cannot derive it: the route streams the body itself, to limit size and memory."""
+_MASKS_HELP = (
     "`rle`: in the JSON. `png`: a ZIP of `answer.json` and `masks/00000.png`, …, whose pixels are class numbers. "
     "`none`: no masks."
 )
-_LONG_PROMPTS = "A JSON list of `Prompt`, for a model that takes them. Long ones belong into the form."
-_ENDING = "The file's format, one of the model's `endings`. Video, DICOM and NIfTI are recognised without it."
+_PROMPTS_HELP = "A JSON list of `Prompt`, for a model that takes them. Long ones belong into the form."
+_ENDING_HELP = "The file's format, one of the model's `endings`. Video, DICOM and NIfTI are recognised without it."
 
 
 def create_api(
-    trial: Trial, intended_use: str = "", synthetic: bool = False, password: bool = False, token: str = ""
+    service: Trial, intended_use: str = "", synthetic: bool = False, password: bool = False, token: str = ""
 ) -> FastAPI:
-    """Return the routes of one model.
+    """Return the FastAPI application that serves one model.
 
     Args:
-        trial: the model, which the page uses too.
+        service: the model, which the page uses too.
         intended_use: as its publisher states it; may be empty.
-        synthetic: whether its run says that it was trained on synthetic clips.
-        password: whether the server asks for one.
-        token: what its paths begin with; empty for none.
+        synthetic: whether its run records that it was trained on synthetic clips.
+        password: whether the server requires a password.
+        token: the secret prefix of all paths; empty for none.
     """
-    model = describe_model(trial, intended_use, synthetic)
-    callers = Callers(trial)
+    model = describe_model(service, intended_use, synthetic)
+    request_pool = RequestPool(service)
     api = FastAPI(
         title=f"{model.name} · medvid",
         version="1",
         description=model.notice,
         servers=[{"url": f"/{token}"}],
-        responses=_describe_errors(_ERRORS_OF_ALL),
-        exception_handlers={HTTPException: _answer_error, OSError: answer_disk_error},
+        responses=_describe_errors(_COMMON_ERRORS),
+        exception_handlers={HTTPException: _handle_http_error, OSError: handle_disk_error},
         generate_unique_id_function=lambda route: route.name,
         openapi_url=None,  # with it would come pages that load scripts from elsewhere
         redirect_slashes=False,
@@ -98,42 +102,42 @@ def create_api(
     @api.post(
         PREDICT,
         response_model=schema.Answer,
-        responses={200: {"content": {ZIP: {"schema": _FILE}}}, **_describe_errors(_ERRORS_OF_PREDICT)},
-        openapi_extra={"requestBody": _BODY},
+        responses={200: {"content": {ZIP: {"schema": _FILE_SCHEMA}}}, **_describe_errors(_PREDICT_ERRORS)},
+        openapi_extra={"requestBody": _REQUEST_BODY},
         dependencies=[Depends(_check_parameters)],
     )
     async def predict(
         request: Request,
-        folder: Annotated[Path, Depends(callers.admit)],
-        masks: Annotated[schema.MaskForm, Query(description=_MASKS)] = "rle",
-        prompts: Annotated[str, Query(description=_LONG_PROMPTS)] = "[]",
-        ending: Annotated[str, Query(description=_ENDING)] = "",
+        folder: Annotated[Path, Depends(request_pool.admit)],
+        masks: Annotated[schema.MaskForm, Query(description=_MASKS_HELP)] = "rle",
+        prompts: Annotated[str, Query(description=_PROMPTS_HELP)] = "[]",
+        ending: Annotated[str, Query(description=_ENDING_HELP)] = "",
     ) -> FileResponse:
         """The answer for one clip."""
         upload = folder / "upload"
-        ending_in_form, prompts_in_form = await receive_clip(request, upload, trial.limits)
+        ending_in_form, prompts_in_form = await receive_clip(request, upload, service.limits)
         if parse_prompts(prompts.encode()) and prompts_in_form:
             raise HTTPException(400, "There are prompts both in the address and in the form. Give them once.")
         entries = parse_prompts(prompts_in_form or prompts.encode())
-        if entries and trial.prompted is None:
+        if entries and service.prompted is None:
             raise HTTPException(422, "This model takes no prompts. Leave them out.")
 
-        def write(unwanted: threading.Event) -> None:
-            with trial.turn(unwanted, trial.limits.wait) as scratch:
-                file = upload.rename(scratch / f"clip{ending or ending_in_form or ending_by_content(upload)}")
-                checked(file, trial.limits)
-                predicted = trial.predict(file, list(with_mask_files(entries, scratch, trial.limits)))
-                write_answer(folder / "answer", trial.info, predicted, masks)
+        def write(cancelled: threading.Event) -> None:
+            with service.turn(cancelled, service.limits.wait) as scratch:
+                file = upload.rename(scratch / f"clip{ending or ending_in_form or detect_suffix(upload)}")
+                validate_clip(file, service.limits)
+                predicted = service.predict(file, list(save_prompt_masks(entries, scratch, service.limits)))
+                write_response(folder / "answer", service.info, predicted, masks)
 
-        await callers.run_while_wanted(write, request)
-        return _AnswerFile(folder / "answer", media_type=ZIP if masks == "png" else JSON)
+        await request_pool.run_cancellable(write, request)
+        return _TimeoutFileResponse(folder / "answer", media_type=ZIP if masks == "png" else JSON)
 
     @api.get(OPENAPI)
     async def openapi() -> dict[str, Any]:
         """This description."""
         return api.openapi()
 
-    document = api.openapi()  # FastAPI keeps it. It knows neither of the form's prompts nor of the guard.
+    document = api.openapi()  # FastAPI caches it. It lacks the form's prompts and the authentication, added here.
     prompt = schema.Prompt.model_json_schema(ref_template="#/components/schemas/{model}")
     document["components"]["schemas"] |= {**prompt.pop("$defs"), "Prompt": prompt}
     document["components"]["securitySchemes"] = {"password": {"type": "http", "scheme": "basic"}}
@@ -146,29 +150,35 @@ def _describe_errors(errors: dict[int, str]) -> dict[int | str, dict[str, Any]]:
 
 
 async def _check_parameters(request: Request) -> None:
-    """FastAPI would ignore unknown and repeated parameters, and its own messages repeat what was sent."""
-    given = request.query_params
-    if len(given) < len(given.multi_items()) or set(given) - {"masks", "prompts", "ending"}:
-        raise HTTPException(400, f"The only parameters are masks, prompts and ending, each at most once. {HOW}")
+    """Validate the query. FastAPI would ignore unknown and repeated parameters, and echo the input in its errors."""
+    parameters = request.query_params
+    if len(parameters) < len(parameters.multi_items()) or set(parameters) - {"masks", "prompts", "ending"}:
+        raise HTTPException(
+            400, f"The only parameters are masks, prompts and ending, each at most once. {UPLOAD_ADVICE}"
+        )
     for name, allowed in (("masks", get_args(schema.MaskForm)), ("ending", ("", *clip_suffixes()))):
-        if name in given and given[name] not in allowed:
+        if name in parameters and parameters[name] not in allowed:
             raise HTTPException(400, f"The parameter {name} must be one of: {' '.join(allowed).strip()}")
 
 
-class _AnswerFile(FileResponse):
-    """Gives up a caller who stops reading, so that the answer leaves the disk."""
+class _TimeoutFileResponse(FileResponse):
+    """A file response that times out if the client stops reading, so that the file can be removed."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         with suppress(TimeoutError):
-            await super().__call__(scope, receive, lambda part: asyncio.wait_for(send(part), workspace.ABANDONED_S))
+            await super().__call__(
+                scope, receive, lambda message: asyncio.wait_for(send(message), workspace.ABANDONED_S)
+            )
 
 
-async def _answer_error(request: Request, error: HTTPException) -> JSONResponse:
+async def _handle_http_error(request: Request, error: HTTPException) -> JSONResponse:
     headers = dict(error.headers or {})
-    of_routing = {
+    routing_messages = {
         404: f"There is nothing here. {OPENAPI} lists the routes.",
         405: f"This route takes {headers.get('Allow')}.",
     }
-    response = await refuse(request, error.status_code, of_routing.get(error.status_code, error.detail))
+    response = await make_error_response(
+        request, error.status_code, routing_messages.get(error.status_code, error.detail)
+    )
     response.headers.update(headers)
     return response
