@@ -81,7 +81,7 @@ def test_an_explanation_holds_the_analysed_frames_in_bounded_memory(tmp_path, mo
     (tmp_path / "clip").mkdir()
     for number, image in enumerate(IMAGES):
         Image.fromarray(image).save(tmp_path / "clip" / f"{number:03}.png")
-    monkeypatch.setattr(explain, "_MOST_VALUES", 6 * 16 * 16)
+    monkeypatch.setattr(explain, "_MAX_MAP_VALUES", 6 * 16 * 16)
     model = build(replace(PHASE, task="classification"), decoder=False)
     (folder,) = explain.explain(model, tmp_path / "clip", tmp_path / "out")
     record = json.loads((folder / explain.RECORD_FILE).read_text("utf-8"))
@@ -92,7 +92,7 @@ def test_an_explanation_holds_the_analysed_frames_in_bounded_memory(tmp_path, mo
 
 def test_reduced_attributions_keep_their_sum():
     maps = torch.rand(2, 17, 23)
-    torch.testing.assert_close(explain._reduce(maps, (5, 7), keeps_sum=True).sum((1, 2)), maps.sum((1, 2)))
+    torch.testing.assert_close(explain._downscale_maps(maps, (5, 7), keeps_sum=True).sum((1, 2)), maps.sum((1, 2)))
 
 
 def make_case(frames):

@@ -1,8 +1,8 @@
-"""The board: every installed model on the same fixed questions.
+"""The leaderboard: every installed model, trained and scored on the same fixed benchmark tasks.
 
-A model takes part by being installed. Each question has a data set, and each model answers with its own preset
-``small``; a model that prepares its videos answers only on the data set of its recipe, and one that needs published
-weights only if it is named.
+A task is called a question, and has one data set and one metric. Each model is trained with its preset ``small``. A
+model that preprocesses its videos runs only on the data set of its recipe, and one that needs pretrained weights only
+if the user names it.
 """
 
 import statistics
@@ -24,15 +24,15 @@ from medvid_core.specs import ModelSpec
 
 
 @dataclass(frozen=True)
-class Question:
-    """One question of the board.
+class BenchmarkQuestion:
+    """One benchmark task of the leaderboard.
 
     Attributes:
-        title: what is asked.
+        title: the heading of its table.
         data: name of the data set.
         task: what a model must be able to predict.
         metric: by which models are ranked.
-        settings: ``key=value`` words for all models.
+        settings: ``key=value`` overrides for all models.
         source: where to get the data, if they are not built in.
     """
 
@@ -44,39 +44,45 @@ class Question:
     source: str = ""
 
 
-_UNSEEN = "dataset.seed=20261224"
-"""Patients on whom no preset was tuned."""
+_HELD_OUT_SEED = "dataset.seed=20261224"
+"""A seed that generates synthetic patients on whom no preset was tuned."""
 
-QUESTIONS: Mapping[str, Question] = {
-    "heart": Question(
+QUESTIONS: Mapping[str, BenchmarkQuestion] = {
+    "heart": BenchmarkQuestion(
         "Outline the left ventricle and its wall in every frame",
         "echo-phantom",
         "segmentation",
         "dice",
-        (_UNSEEN, "dataset.cases=150", "split.val=0.05", "split.test=0.76"),
+        (_HELD_OUT_SEED, "dataset.cases=150", "split.val=0.05", "split.test=0.76"),
     ),
-    "gait": Question(
+    "gait": BenchmarkQuestion(
         "Who of these walking people has a spinal deformity?",
         "gait-phantom",
         "classification",
         "accuracy",
-        (_UNSEEN, "dataset.patients=240", "dataset.videos_per_patient=[1,1]", "split.val=0.1", "split.test=0.42"),
+        (
+            _HELD_OUT_SEED,
+            "dataset.patients=240",
+            "dataset.videos_per_patient=[1,1]",
+            "split.val=0.1",
+            "split.test=0.42",
+        ),
     ),
-    "order": Question(
+    "order": BenchmarkQuestion(
         "Are the frames of this beating heart in order, reversed or shuffled?",
         "motion-phantom",
         "classification",
         "accuracy",
         ("dataset.question=order", "dataset.patients=260", "split.test=0.4"),
     ),
-    "ejection-fraction": Question(
+    "ejection-fraction": BenchmarkQuestion(
         "How much of its blood does this heart eject, in percent?",
         "motion-phantom",
         "regression",
         "mae",
-        (_UNSEEN, "dataset.question=ejection_fraction", "dataset.patients=260", "split.test=0.4"),
+        (_HELD_OUT_SEED, "dataset.question=ejection_fraction", "dataset.patients=260", "split.test=0.4"),
     ),
-    "camus": Question(
+    "camus": BenchmarkQuestion(
         "Outline the left ventricle, its wall and the left atrium, in patients",
         "camus",
         "segmentation",
@@ -87,25 +93,31 @@ QUESTIONS: Mapping[str, Question] = {
 """The questions, by name."""
 
 
-def contestants(question: Question, plugins: Registry, named: Collection[str] = ()) -> list[str]:
-    """Return the names of the installed models that can answer a question; of those that need weights, the named."""
-    found = []
+def list_eligible_models(
+    question: BenchmarkQuestion, plugins: Registry, requested_models: Collection[str] = ()
+) -> list[str]:
+    """Return the installed models that support a question; those that need pretrained weights only if requested."""
+    model_names = []
     for spec in plugins.specs(ModelSpec):
-        prepares = "preprocess" in spec.recipe and spec.recipe.get("dataset") != question.data
+        needs_other_data = "preprocess" in spec.recipe and spec.recipe.get("dataset") != question.data
         name = plugins.name_of("model", spec)
-        if question.task in spec.tasks and not prepares and (name in named or not spec.needs_weights):
-            found.append(name)
-    return found
+        if (
+            question.task in spec.tasks
+            and not needs_other_data
+            and (name in requested_models or not spec.needs_weights)
+        ):
+            model_names.append(name)
+    return model_names
 
 
 def write_board(
-    names: Sequence[str],
+    question_names: Sequence[str],
     models: Sequence[str],
     seeds: int,
     settings: Sequence[str],
     folders: Mapping[str, Path],
     out: Path,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> list[Table]:
     """Train what is missing, compare, and write ``board.md``; return its tables.
 
@@ -113,76 +125,82 @@ def write_board(
     board says why.
 
     Args:
-        names: of the questions; empty: all.
+        question_names: of the questions; empty: all.
         models: names of models; empty: every installed one.
         seeds: number of runs of each model.
-        settings: further ``key=value`` words for all models.
+        settings: further ``key=value`` overrides for all models.
         folders: question → folder of its data, for those that are not built in; without one, a note says so.
         out: where to write.
-        say: shows a line of progress.
+        log: shows a line of progress.
 
     Raises:
         ConfigError: a question or model is unknown, or nothing could be trained. StoppedError: the user stopped a run.
     """
-    wanted = _checked(names, models, folders)
-    tables, notes, reasons, answered = list[Table](), list[str](), list[str](), dict[str, Comparison]()
-    for name, able in wanted.items():
+    models_by_question = _select_models(question_names, models, folders)
+    tables: list[Table] = []
+    notes: list[str] = []
+    reasons: list[str] = []
+    comparisons: dict[str, Comparison] = {}
+    for name, eligible_models in models_by_question.items():
         question = QUESTIONS[name]
         if question.source and name not in folders:
             command = f"medvid-run board --questions {name} --folder {name}=FOLDER"
             notes.append(f"The question {name} needs data from {question.source}. Get them, then run: {command}")
             continue
         data = str(folders[name]) if question.source else question.data
-        words = ["preset=small", *question.settings, *settings, f"metrics=[{question.metric}]"]
-        runs, failed = _trained(able, data, seeds, words, out / name, say)
+        overrides = ["preset=small", *question.settings, *settings, f"metrics=[{question.metric}]"]
+        runs, failures = _train_models(eligible_models, data, seeds, overrides, out / name, log)
         try:
-            found = compare(read_groups(runs), say=say) if runs else None
+            comparison = compare(read_groups(runs), say=log) if runs else None
         except MedvidError as error:
-            found, failed["The comparison"] = None, _reason(error)
-        reasons += failed.values()
-        if found is None:
-            notes.append(f"No model answered the question {name}. {_failures(failed)}")
+            comparison = None
+            failures["The comparison"] = _summarise_error(error)
+        reasons += failures.values()
+        if comparison is None:
+            notes.append(f"No model answered the question {name}. {_describe_failures(failures)}")
         else:
-            write_comparison(found, out / name)
-            answered[name] = found
-            tables.append(_table(question, found, failed))
-            _write_markdown(answered, tables, notes, out)  # a board stopped halfway shows what is done
-    if reasons and not answered:
+            write_comparison(comparison, out / name)
+            comparisons[name] = comparison
+            tables.append(_tabulate_question(question, comparison, failures))
+            _write_markdown(comparisons, tables, notes, out)  # a board stopped halfway shows what is done
+    if reasons and not comparisons:
         raise ConfigError(f"No model could answer. The first reason: {reasons[0]}")
     for note in notes:
-        say(f"note     {note}")
-    _write_markdown(answered, tables, notes, out)
+        log(f"note     {note}")
+    _write_markdown(comparisons, tables, notes, out)
     return tables
 
 
-def _trained(
-    models: Sequence[str], data: str, seeds: int, words: Sequence[str], out: Path, say: Callable[[str], None]
+def _train_models(
+    models: Sequence[str], data: str, seeds: int, overrides: Sequence[str], out: Path, log: Callable[[str], None]
 ) -> tuple[list[Path], dict[str, str]]:
     """Return the runs of all models, and model → reason for those that failed."""
-    runs, failed = list[Path](), dict[str, str]()
+    runs: list[Path] = []
+    failures: dict[str, str] = {}
     for model in models:
         try:
             check_folders(out, [model])
-            runs += train_rows([Contender(model, model, words)], data, seeds, out, say)[model]
+            runs += train_rows([Contender(model, model, overrides)], data, seeds, out, log)[model]
         except StoppedError:
             raise
         except Exception as error:  # whatever a plugin raises
-            failed[model] = _reason(error)
-            say(f"left out {model}: {failed[model]}")
-    return runs, failed
+            failures[model] = _summarise_error(error)
+            log(f"left out {model}: {failures[model]}")
+    return runs, failures
 
 
 def _write_markdown(
-    answered: Mapping[str, Comparison], tables: Sequence[Table], notes: Sequence[str], out: Path
+    comparisons: Mapping[str, Comparison], tables: Sequence[Table], notes: Sequence[str], out: Path
 ) -> None:
-    entries = (each for found in answered.values() for each in found.rows if each.trained.variant)
-    notes = [*notes, *dict.fromkeys(f"{each.name} is {each.trained.variant}." for each in entries)]
-    overview = [_overview(answered)] if len(answered) > 1 else []
+    entries = [entry for comparison in comparisons.values() for entry in comparison.rows]
+    variant_notes = [f"{entry.name} is {entry.trained.variant}." for entry in entries if entry.trained.variant]
+    notes = [*notes, *dict.fromkeys(variant_notes)]
+    overview = [_tabulate_overview(comparisons)] if len(comparisons) > 1 else []
     write_text(out / "board.md", as_markdown("The board", notes, [*overview, *tables]))
 
 
-def _checked(names: Sequence[str], models: Sequence[str], folders: Mapping[str, Path]) -> dict[str, list[str]]:
-    """Return question → models that will answer it."""
+def _select_models(names: Sequence[str], models: Sequence[str], folders: Mapping[str, Path]) -> dict[str, list[str]]:
+    """Validate the arguments, and return the models to train for each question that has any."""
     for name in (*names, *folders):
         if name not in QUESTIONS:
             hint = did_you_mean(name, QUESTIONS)
@@ -190,53 +208,66 @@ def _checked(names: Sequence[str], models: Sequence[str], folders: Mapping[str, 
         if name in folders and not QUESTIONS[name].source:
             raise ConfigError(f"The data of the question {name!r} are built in. Leave out --folder {name}=….")
     plugins = registry()
-    chosen = {plugins.name_of("model", plugins.find("model", model).spec) for model in models}
-    found = {}
+    requested_models = {plugins.name_of("model", plugins.find("model", model).spec) for model in models}
+    models_by_question = {}
     for name in names or QUESTIONS:
-        able = contestants(QUESTIONS[name], plugins, chosen)
-        found[name] = [model for model in able if not chosen or model in chosen]
-        if names and not found[name]:
-            raise ConfigError(f"None of these models can answer the question {name!r}. These can: {', '.join(able)}.")
-    return {name: able for name, able in found.items() if able}
+        eligible_models = list_eligible_models(QUESTIONS[name], plugins, requested_models)
+        models_by_question[name] = [
+            model for model in eligible_models if not requested_models or model in requested_models
+        ]
+        if names and not models_by_question[name]:
+            raise ConfigError(
+                f"None of these models can answer the question {name!r}. These can: {', '.join(eligible_models)}."
+            )
+    return {name: model_names for name, model_names in models_by_question.items() if model_names}
 
 
-def _reason(error: Exception) -> str:
-    """Return the first line of an error; the type of those that are not for users."""
+def _summarise_error(error: Exception) -> str:
+    """Return the first line of an error, preceded by its type unless it is one of medvid's errors for users."""
     text = str(error).partition("\n")[0]
     return text if isinstance(error, MedvidError) else f"{type(error).__name__}: {text}"
 
 
-def _overview(answered: Mapping[str, Comparison]) -> Table:
+def _tabulate_overview(comparisons: Mapping[str, Comparison]) -> Table:
     """Return a row for each model and a column for each question."""
     models: dict[str, dict[str, str]] = {}
     baselines: dict[str, dict[str, str]] = {}
-    for name, found in answered.items():
-        for entry in found.rows:
-            models.setdefault(entry.name, {})[name] = number(entry[found.headline].value)
-        for row in found.baselines.values():
-            baselines.setdefault(row.label, {})[name] = number(row[found.headline].value)
-    head = ["model", *(f"{name}: {name_with_arrow(found, found.headline)}" for name, found in answered.items())]
-    rows = [[label, *(cells.get(name, "") for name in answered)] for label, cells in (models | baselines).items()]
-    return Table("Overview", head, rows)
+    for name, comparison in comparisons.items():
+        for entry in comparison.rows:
+            models.setdefault(entry.name, {})[name] = number(entry[comparison.headline].value)
+        for row in comparison.baselines.values():
+            baselines.setdefault(row.label, {})[name] = number(row[comparison.headline].value)
+    header = [
+        "model",
+        *(f"{name}: {name_with_arrow(comparison, comparison.headline)}" for name, comparison in comparisons.items()),
+    ]
+    rows = [[label, *(cells.get(name, "") for name in comparisons)] for label, cells in (models | baselines).items()]
+    return Table("Overview", header, rows)
 
 
-def _failures(failed: Mapping[str, str]) -> str:
-    return " ".join(f"{who} failed: {reason}" for who, reason in failed.items())
+def _describe_failures(failures: Mapping[str, str]) -> str:
+    return " ".join(f"{name} failed: {reason}" for name, reason in failures.items())
 
 
-def _table(question: Question, found: Comparison, failed: Mapping[str, str]) -> Table:
+def _tabulate_question(question: BenchmarkQuestion, comparison: Comparison, failures: Mapping[str, str]) -> Table:
     """Return the table of one question, the best model first."""
     metric = question.metric
-    ranked = sorted(found.rows, key=lambda entry: entry[metric].value, reverse=found.is_higher_better(metric))
+    ranked = sorted(comparison.rows, key=lambda entry: entry[metric].value, reverse=comparison.is_higher_better(metric))
     columns: dict[str, Callable[[Entry], str]] = {
         "minutes": lambda entry: f"{statistics.fmean(run.record['seconds'] for run in entry.runs) / 60:.1f}",
         "parameters, M": lambda entry: f"{entry.trained.record['model']['parameters'] / 1e6:.2f}",
     }
-    runs = counted(max(len(entry.runs) for entry in found.rows), "run")
-    lead = (
-        f"{found.first_run.data.get('name')}, {counted(found.patients, 'test patient')}, {runs} of each model. In "
-        "brackets the 95 % interval over patients."
+    runs = counted(max(len(entry.runs) for entry in comparison.rows), "run")
+    introduction = (
+        f"{comparison.first_run.data.get('name')}, {counted(comparison.patients, 'test patient')}, "
+        f"{runs} of each model. In brackets the 95 % interval over patients."
     )
     return tabulate_rows(
-        replace(found, rows=ranked), [metric], question.title, "model", columns, lead, _failures(failed)
+        replace(comparison, rows=ranked),
+        [metric],
+        question.title,
+        "model",
+        columns,
+        introduction,
+        _describe_failures(failures),
     )

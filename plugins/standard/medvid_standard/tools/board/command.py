@@ -38,7 +38,7 @@ def run(arguments: argparse.Namespace) -> None:
     from medvid.system.progress import Progress
     from medvid_standard.tools.board.board import write_board
 
-    folders = dict(word.partition("=")[::2] for word in arguments.folder)
+    folders = dict(argument.partition("=")[::2] for argument in arguments.folder)
     if missing := [name for name, folder in folders.items() if not folder]:
         raise ConfigError(f"--folder {missing[0]} names no folder. Write it as --folder QUESTION=DIR.")
     data = {name: Path(folder) for name, folder in folders.items()}

@@ -1,1 +1,1 @@
-"""``medvid-run calibrate``: probabilities and thresholds that can be acted on."""
+"""``medvid-run calibrate``: probability calibration and decision thresholds."""

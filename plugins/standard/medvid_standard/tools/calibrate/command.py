@@ -20,7 +20,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--prevalence",
         metavar="CLASS=SHARE",
-        type=_share,
+        type=_parse_prevalence,
         action="append",
         default=[],
         help="shift the probabilities to this prevalence, e.g. stenosis=0.05; may be given for several classes",
@@ -33,10 +33,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("settings", metavar="key=value", nargs="*", help="as for evaluate, e.g. study.pool=median")
 
 
-def _share(text: str) -> tuple[str, float]:
+def _parse_prevalence(text: str) -> tuple[str, float]:
     try:
-        name, share = text.rsplit("=", 1)
-        return name, float(share)
+        name, prevalence = text.rsplit("=", 1)
+        return name, float(prevalence)
     except ValueError:
         raise argparse.ArgumentTypeError(f"{text} is not of the form stenosis=0.05") from None
 

@@ -38,13 +38,13 @@ def run(arguments: argparse.Namespace) -> None:
     if out.exists() and not (out / "check.html").exists() and (out.is_file() or not is_empty(out)):
         raise DataError(f"{out} holds something else. Choose another --out.")  # such as the cases.csv of a run
     progress = Progress()
-    found = check_data(arguments.data, arguments.settings, arguments.quick, progress)
-    progress.say("\n".join(lines(found)), stdout=True)
+    findings = check_data(arguments.data, arguments.settings, arguments.quick, progress)
+    progress.say("\n".join(lines(findings)), stdout=True)
     if arguments.out is None:  # folders in different places may have the same name
         folders = (out.with_name(f"{out.name}-{number}") if number > 1 else out for number in itertools.count(1))
-        out = next(folder for folder in folders if not is_of_other_data(folder, found))
-    progress.say(f"wrote    {write_findings(out, found)}")
-    if found.paths:
-        progress.say(write_paths(out, found.paths))
-    if found.problems:
+        out = next(folder for folder in folders if not is_of_other_data(folder, findings))
+    progress.say(f"wrote    {write_findings(out, findings)}")
+    if findings.paths:
+        progress.say(write_paths(out, findings.paths))
+    if findings.problems:
         sys.exit(1)

@@ -1,4 +1,4 @@
-"""Show what a check found: lines for the terminal, a table, and a page with a picture of each case."""
+"""Present the findings of a data check: text for the terminal, a CSV table, and a page with a thumbnail per case."""
 
 import html
 import textwrap
@@ -32,179 +32,190 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import has_target, masks_of, task_of
 from medvid_standard.tools.check.look import Findings
-from medvid_standard.tools.check.reading import Seen
+from medvid_standard.tools.check.reading import CaseInspection
 
-SHOWN = 120
+MAX_THUMBNAILS = 120
 """At most this many cases have a picture: those with a problem first, then others spread evenly over the data."""
-SHOWN_IF_QUICK = 24
+MAX_QUICK_THUMBNAILS = 24
 _LINE_WIDTH = 1000  # the terminal wraps longer lines itself
-_WIDTH = 240  # pixels of the longer side of a picture
+_THUMBNAIL_SIDE = 240  # pixels of the longer side of a picture
 
 
-def overview(found: Findings) -> dict[str, str]:
-    """Return size, frame rate and number of the cases, by what they are called."""
-    cases = [seen.case for seen in found.seen]
+def summarise_cases(findings: Findings) -> dict[str, str]:
+    """Return the overview of a data set as label → text: cases, frames, masks, image size, frame rate, pixel size."""
+    cases = [inspection.case for inspection in findings.seen]
     if not cases:
         return {}
     frames = sorted(case.frames for case in cases)
     patients = len({case.group_id for case in cases})
-    drawn = sum(case.mask_count for case in cases)
-    masks = f"on {drawn:,} of the frames" + ("; the others are unlabelled" if drawn < sum(frames) else "")
-    if by_model := sum(len(case.model_labelled) for case in cases):
-        masks += f"; {by_model:,} masks are model-labelled, {drawn - by_model:,} drawn"
+    num_masks = sum(case.mask_count for case in cases)
+    masks = f"on {num_masks:,} of the frames" + ("; the others are unlabelled" if num_masks < sum(frames) else "")
+    if num_model_labelled := sum(len(case.model_labelled) for case in cases):
+        masks += f"; {num_model_labelled:,} masks are model-labelled, {num_masks - num_model_labelled:,} drawn"
     return {
         "cases": f"{len(cases)} of {counted(patients, 'patient')}",
         "frames": f"{sum(frames):,}, {frames[0]} to {frames[-1]} a case",
-        **({"masks": masks} if masks_of(found.outputs) else {}),
-        "size": _counts(f"{seen.size[1]}x{seen.size[0]}" for seen in found.seen if any(seen.size)),
-        "frame rate": _counts("unknown" if not case.fps else f"{case.fps:.4g} fps" for case in cases),
-        "pixel size": _counts("known" if case.spacing else "unknown" for case in cases),
+        **({"masks": masks} if masks_of(findings.outputs) else {}),
+        "size": _format_counts(
+            f"{inspection.size[1]}x{inspection.size[0]}" for inspection in findings.seen if any(inspection.size)
+        ),
+        "frame rate": _format_counts("unknown" if not case.fps else f"{case.fps:.4g} fps" for case in cases),
+        "pixel size": _format_counts("known" if case.spacing else "unknown" for case in cases),
     }
 
 
-def _counts(values: Iterable[str], most: int = 4) -> str:
+def _format_counts(values: Iterable[str], max_values: int = 4) -> str:
     """Return ``640x480 (12), 320x240 (3)``; only the value if all are the same."""
     count = Counter(values)
     if len(count) == 1:
         return next(iter(count))
-    shown = ", ".join(f"{value} ({number})" for value, number in count.most_common(most))
-    return shown + (f" and {len(count) - most} others" if len(count) > most else "")
+    text = ", ".join(f"{value} ({number})" for value, number in count.most_common(max_values))
+    return text + (f" and {len(count) - max_values} others" if len(count) > max_values else "")
 
 
-def tabulate_balance(found: Findings) -> Table:
+def tabulate_balance(findings: Findings) -> Table:
     """Return a row for each class: how many cases and patients hold it and, for masks, how much of them it covers."""
-    rows = [row for output in found.outputs for row in _rows(output, found.seen)]
-    head = list(dict.fromkeys(name for row in rows for name in row))
-    cells = [[row.get(name, "") for name in head] for row in rows]
-    styles = ["text" if name == "class" else "" for name in head]
-    return Table("Balance", head, cells, label_columns=2, column_styles=styles)
+    rows = [row for output in findings.outputs for row in _tabulate_output(output, findings.seen)]
+    header = list(dict.fromkeys(name for row in rows for name in row))
+    cells = [[row.get(name, "") for name in header] for row in rows]
+    styles = ["text" if name == "class" else "" for name in header]
+    return Table("Balance", header, cells, label_columns=2, column_styles=styles)
 
 
-def _rows(output: OutputSpec, seen: Sequence[Seen]) -> list[dict[str, str]]:
-    task, rows = task_of(output), []
+def _tabulate_output(output: OutputSpec, inspections: Sequence[CaseInspection]) -> list[dict[str, str]]:
+    task = task_of(output)
+    rows = []
     if task.numeric:
-        cases = [each.case for each in seen if has_target(each.case, output)]
+        cases = [inspection.case for inspection in inspections if has_target(inspection.case, output)]
         values = task.known_values(cases, output)
-        named = f"{np.nanmin(values):g} to {np.nanmax(values):g}" if len(values) else "no value"
-        return [_row(output, named, cases)]
-    for place, name in enumerate(task.classes(output)):
-        holding = [each.case for each in seen if f"{output.name}: {name}" in each.content.classes]
-        more = {}
+        value_range = f"{np.nanmin(values):g} to {np.nanmax(values):g}" if len(values) else "no value"
+        return [_make_class_row(output, value_range, cases)]
+    for class_index, name in enumerate(task.classes(output)):
+        cases_with_class = [
+            inspection.case for inspection in inspections if f"{output.name}: {name}" in inspection.content.classes
+        ]
+        coverage = {}
         if output == masks_of([output]):
-            annotated = [each.content for each in seen if each.content.annotated]
+            annotated = [inspection.content for inspection in inspections if inspection.content.annotated]
             weights = [content.annotated for content in annotated]
-            for key, shares in (("frames", "presence"), ("pixels", "shares")):
-                parts = [getattr(content, shares)[place] for content in annotated]
-                share = 100 * float(np.average(parts, weights=weights)) if annotated else 0.0
-                more[key] = f"{share:.1f} %" if share >= 0.1 or not share else f"{share:.1g} %"
-        elif labels := [
-            each.case.frame_targets[output.name] for each in seen if output.name in each.case.frame_targets
-        ]:
-            more["frames"] = f"{sum(own.count(place) for own in labels):,}"
-        rows.append(_row(output, name, holding) | more)
+            for key, attribute in (("frames", "presence"), ("pixels", "shares")):
+                fractions = [getattr(content, attribute)[class_index] for content in annotated]
+                percent = 100 * float(np.average(fractions, weights=weights)) if annotated else 0.0
+                coverage[key] = f"{percent:.1f} %" if percent >= 0.1 or not percent else f"{percent:.1g} %"
+        else:
+            targets = [inspection.case.frame_targets for inspection in inspections]
+            if labels := [target[output.name] for target in targets if output.name in target]:
+                coverage["frames"] = f"{sum(case_labels.count(class_index) for case_labels in labels):,}"
+        rows.append(_make_class_row(output, name, cases_with_class) | coverage)
     return rows
 
 
-def _row(output: OutputSpec, name: str, cases: Sequence[Case]) -> dict[str, str]:
+def _make_class_row(output: OutputSpec, name: str, cases: Sequence[Case]) -> dict[str, str]:
     patients = {case.group_id for case in cases}
     return {"output": output.name, "class": name, "cases": str(len(cases)), "patients": str(len(patients))}
 
 
-def lines(found: Findings) -> list[str]:
+def lines(findings: Findings) -> list[str]:
     """Return the findings as text."""
-    said = [f"{found.name}{f' at {found.root}' if found.root else ''}"]
-    said += [f"  {name:<10}  {value}" for name, value in overview(found).items()]
-    if (balance := tabulate_balance(found)).rows:
-        said += ["", *textwrap.indent(as_plain_text(balance, _LINE_WIDTH), "  ").splitlines()]
+    text_lines = [f"{findings.name}{f' at {findings.root}' if findings.root else ''}"]
+    text_lines += [f"  {name:<10}  {value}" for name, value in summarise_cases(findings).items()]
+    if (balance := tabulate_balance(findings)).rows:
+        text_lines += ["", *textwrap.indent(as_plain_text(balance, _LINE_WIDTH), "  ").splitlines()]
     for title, notes in (
-        ("problems: a training would stop, or lack these cases", found.problems),
-        ("warnings: a good result may deceive", found.warnings),
-        ("good to know", found.remarks),
+        ("problems: a training would stop, or lack these cases", findings.problems),
+        ("warnings: a good result may deceive", findings.warnings),
+        ("good to know", findings.remarks),
     ):
-        said += ["", title, *(f"  {note}" for note in notes)] if notes else []
-    return [*said, "", _verdict(found)]
+        if notes:
+            text_lines += ["", title, *(f"  {note}" for note in notes)]
+    return [*text_lines, "", _format_verdict(findings)]
 
 
-def _verdict(found: Findings) -> str:
-    if found.problems:
+def _format_verdict(findings: Findings) -> str:
+    if findings.problems:
         return "Mend the problems before training."
-    if found.doubts:
-        notes = "note" if found.doubts == 1 else f"{found.doubts} notes"
-        also = " and the warnings" if found.warnings else ""
+    if findings.num_suspect_notes:
+        notes = "note" if findings.num_suspect_notes == 1 else f"{findings.num_suspect_notes} notes"
+        also = " and the warnings" if findings.warnings else ""
         return f'Training can start, but it may learn from wrong data: check the first {notes} of "good to know"{also}.'
-    if found.quick:
-        return f"The frames that were read show no problem{', but mind the warnings' if found.warnings else ''}."
-    return "Training is safe, but mind the warnings." if found.warnings else "Training is safe."
+    if findings.quick:
+        return f"The frames that were read show no problem{', but mind the warnings' if findings.warnings else ''}."
+    return "Training is safe, but mind the warnings." if findings.warnings else "Training is safe."
 
 
-def is_of_other_data(folder: Path, found: Findings) -> bool:
+def is_of_other_data(folder: Path, findings: Findings) -> bool:
     """Whether a folder holds anything but an earlier check of the same data."""
     if not (page := folder / "check.html").is_file():
         return folder.is_file() or (folder.is_dir() and not is_empty(folder))
     text = html.unescape(page.read_text("utf-8", "replace"))
-    return found.root is not None and f">{printable(found.root)} · " not in text
+    return findings.root is not None and f">{printable(findings.root)} · " not in text
 
 
-def write_findings(folder: Path, found: Findings) -> Path:
+def write_findings(folder: Path, findings: Findings) -> Path:
     """Write ``cases.csv``, a row for each case, and ``check.html``; return the page."""
     folder.mkdir(parents=True, exist_ok=True)
-    shown = _choose_shown(found)
-    by_id = {seen.case.case_id: seen for seen in shown}
-    pictures = read_in_parallel(lambda case: _draw(by_id[case.case_id], found.outputs), [seen.case for seen in shown])
+    shown = _choose_shown(findings)
+    by_id = {inspection.case.case_id: inspection for inspection in shown}
+    thumbnails = read_in_parallel(
+        lambda case: _render_thumbnail(by_id[case.case_id], findings.outputs), [inspection.case for inspection in shown]
+    )
     page = render(
         "medvid_standard/tools/check/page.html",
-        found=replace(found, problems=found.recorded_problems or found.problems),
-        verdict=_verdict(found),
-        overview=overview(found),
-        balance=tabulate_balance(found),
-        timelines=[timeline for seen in shown for timeline in _draw_labels(seen.case, found.outputs)],
-        shown=list(zip(shown, pictures, strict=True)),
-        list_classes=lambda seen: sorted(name.partition(": ")[2] for name in seen.content.classes),
+        found=replace(findings, problems=findings.recorded_problems or findings.problems),
+        num_cases=len(findings.seen),
+        verdict=_format_verdict(findings),
+        overview=summarise_cases(findings),
+        balance=tabulate_balance(findings),
+        timelines=[
+            timeline for inspection in shown for timeline in _render_timelines(inspection.case, findings.outputs)
+        ],
+        shown=list(zip(shown, thumbnails, strict=True)),
+        list_classes=lambda inspection: sorted(name.partition(": ")[2] for name in inspection.content.classes),
         now=f"{datetime.now().astimezone():%Y-%m-%d %H:%M %z}",
     )
     path = folder / "check.html"
     write_text(path, page)
-    if found.seen:  # after the page, by which a repeated check knows its folder
-        write_rows(folder / "cases.csv", [_as_row(seen) for seen in found.seen])
+    if findings.seen:  # after the page, by which a repeated check knows its folder
+        write_rows(folder / "cases.csv", [_make_case_row(inspection) for inspection in findings.seen])
     return path
 
 
-def _choose_shown(found: Findings) -> list[Seen]:
-    bad = [seen for seen in found.seen if seen.problem]
-    good = [seen for seen in found.seen if not seen.problem]
-    room = max(0, (SHOWN_IF_QUICK if found.quick else SHOWN) - len(bad))
-    places = np.linspace(0, len(good) - 1, min(len(good), room)).astype(int)
-    return [*bad[:SHOWN], *(good[place] for place in places)]
+def _choose_shown(findings: Findings) -> list[CaseInspection]:
+    unusable = [inspection for inspection in findings.seen if inspection.problem]
+    usable = [inspection for inspection in findings.seen if not inspection.problem]
+    num_free = max(0, (MAX_QUICK_THUMBNAILS if findings.quick else MAX_THUMBNAILS) - len(unusable))
+    indices = np.linspace(0, len(usable) - 1, min(len(usable), num_free)).astype(int)
+    return [*unusable[:MAX_THUMBNAILS], *(usable[index] for index in indices)]
 
 
-def _as_row(seen: Seen) -> dict[str, Any]:
-    case = seen.case
+def _make_case_row(inspection: CaseInspection) -> dict[str, Any]:
+    case = inspection.case
     return {
         "case_id": case.case_id,
         "group_id": case.group_id,
         "split": case.split or "",
         "frames": case.frames,
-        "height": seen.size[0],
-        "width": seen.size[1],
+        "height": inspection.size[0],
+        "width": inspection.size[1],
         "fps": "" if case.fps is None else case.fps,
-        "annotated_frames": seen.content.annotated,
-        "classes": "; ".join(sorted(seen.content.classes)),
-        **({"blacked_out": round(seen.marks.share, 4)} if seen.marks else {}),
-        "problem": seen.problem,
-        "black_frames": len(seen.black_frames),
+        "annotated_frames": inspection.content.annotated,
+        "classes": "; ".join(sorted(inspection.content.classes)),
+        **({"blacked_out": round(inspection.marks.share, 4)} if inspection.marks else {}),
+        "problem": inspection.problem,
+        "black_frames": len(inspection.black_frames),
     }
 
 
-def _draw(seen: Seen, outputs: Sequence[OutputSpec]) -> str:
+def _render_thumbnail(inspection: CaseInspection, outputs: Sequence[OutputSpec]) -> str:
     """Return the middle frame, of those that are annotated if any are, as a ``data:`` URL; empty if unreadable."""
-    case = seen.case
+    case = inspection.case
     masks = masks_of(outputs)
     frames = case.annotated or range(case.frames)
-    frame = frames[len(frames) // 2] if seen.shown is None else seen.shown
+    frame = frames[len(frames) // 2] if inspection.preview_frame is None else inspection.preview_frame
     try:
         image = read_shown(case, frame)
         height, width = image.shape[:2]
-        size = fitted_size(height, width, 1, _WIDTH, case.shown_aspect)
+        size = fitted_size(height, width, 1, _THUMBNAIL_SIDE, case.shown_aspect)
         image = resize_image(image, size)
         if masks is not None and "mask" in case.streams:
             mask = read_case_masks(case, [frame], (height, width))[0][0]
@@ -214,7 +225,7 @@ def _draw(seen: Seen, outputs: Sequence[OutputSpec]) -> str:
     return data_uri(as_webp(Image.fromarray(image)), "image/webp")
 
 
-def _draw_labels(case: Case, outputs: Sequence[OutputSpec]) -> Iterator[tuple[str, str]]:
+def _render_timelines(case: Case, outputs: Sequence[OutputSpec]) -> Iterator[tuple[str, str]]:
     """Yield the title and the HTML of a timeline for each output by which the frames of a case are labelled."""
     outputs = [output for output in outputs if has_segments(output) and output.name in case.frame_targets]
     labelled = ScoredCase(
@@ -227,5 +238,5 @@ def _draw_labels(case: Case, outputs: Sequence[OutputSpec]) -> Iterator[tuple[st
         times_s=np.array(case.times_s),
     )
     for timeline in make_timelines(labelled, outputs, {}, case.source_frames):
-        drawn = render_timeline(replace(timeline, segments=()), has_lanes=False) + render_legend(timeline)
-        yield f"{case.case_id}: {timeline.name}", drawn
+        markup = render_timeline(replace(timeline, segments=()), has_lanes=False) + render_legend(timeline)
+        yield f"{case.case_id}: {timeline.name}", markup

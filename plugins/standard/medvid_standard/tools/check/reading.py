@@ -14,29 +14,29 @@ from medvid_standard.datasets.lookalikes import looks_like_mask
 from medvid_standard.formats.dicom_notes import marks_of
 from medvid_standard.formats.marks import Marks
 
-AT_ONCE = 100_000_000
+MAX_DECODED_BYTES = 100_000_000
 """Bytes of decoded frames that one thread holds."""
 
-_BLACK = 4
+_MAX_BLACK_LEVEL = 4
 """No pixel of a black frame is brighter: lossy codecs leave a little noise."""
-_FEWEST_COPIES = 3
-"""Two equal masks may be chance."""
+_MIN_MASK_COPIES = 3
+"""The number of identical masks from which they count as copies: two may be equal by chance."""
 
 
 @dataclass(frozen=True)
-class Seen:
-    """What was seen of one case.
+class CaseInspection:
+    """The result of reading the frames and masks of one case.
 
     Attributes:
         case: the case.
         size: height and width in pixels; zeros if it cannot be read.
         content: its classes and masks.
         problem: why it cannot be used; empty if it can.
-        marks: what is burned into it; None unless it is ultrasound DICOM.
-        like_masks: whether its frames look like masks.
+        marks: its burned-in text and symbols; None unless it is ultrasound DICOM.
+        has_mask_like_frames: whether its frames look like masks.
         black_frames: those of the frames read that are black.
-        has_one_mask: whether all its masks show the very same objects, although their frames differ.
-        shown: the frame to show; None for a middle one.
+        has_identical_masks: whether all its masks show the very same objects, although their frames differ.
+        preview_frame: the frame to show; None for a middle one.
     """
 
     case: Case
@@ -44,40 +44,58 @@ class Seen:
     content: Content
     problem: str = ""
     marks: Marks | None = None
-    like_masks: bool = False
+    has_mask_like_frames: bool = False
     black_frames: tuple[int, ...] = ()
-    has_one_mask: bool = False
-    shown: int | None = None
+    has_identical_masks: bool = False
+    preview_frame: int | None = None
 
 
-def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> Seen:
+def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> CaseInspection:
     """Read the frames of a case and their masks; if ``quick``, at most three of each."""
-    seen = Seen(case, (0, 0), _sample_content(case, outputs) if quick else Content.of(case, outputs))
-    black, masks, frames_with_masks = list[int](), set[int](), set[int]()
+    inspection = CaseInspection(case, (0, 0), _sample_content(case, outputs) if quick else Content.of(case, outputs))
+    black_frames: list[int] = []
+    mask_hashes: set[int] = set()
+    annotated_frame_hashes: set[int] = set()
     try:
-        seen = seen if quick else replace(seen, size=image_size(case.streams["video"]))
-        for frames in [_choose_cheap_frames(case)] if quick else _divide_frames(case.frames, seen.size):
+        if quick:
+            chunks: Sequence[Sequence[int]] = [_choose_cheap_frames(case)]
+        else:
+            inspection = replace(inspection, size=image_size(case.streams["video"]))
+            chunks = _divide_frames(case.frames, inspection.size)
+        for frames in chunks:
             images = read_images(case.streams["video"], frames)
-            seen = replace(seen, size=(images.shape[1], images.shape[2]))
-            black += [frame for frame, image in zip(frames, images, strict=True) if image.max() <= _BLACK]
+            inspection = replace(inspection, size=(images.shape[1], images.shape[2]))
+            black_frames += [
+                frame for frame, image in zip(frames, images, strict=True) if image.max() <= _MAX_BLACK_LEVEL
+            ]
             if frames[0] == 0:
-                some = (image for image in images[:: 1 + len(images) // 3] if image.any())
-                seen = replace(seen, like_masks={looks_like_mask(image) for image in some} == {True})
+                sampled_images = (image for image in images[:: 1 + len(images) // 3] if image.any())
+                inspection = replace(
+                    inspection, has_mask_like_frames={looks_like_mask(image) for image in sampled_images} == {True}
+                )
             if quick:
-                seen = replace(seen, shown=min(case.annotated or [frames[len(frames) // 2]]))
+                inspection = replace(inspection, preview_frame=min(case.annotated or [frames[len(frames) // 2]]))
             elif "mask" in case.streams:
-                for image, mask in zip(images, read_case_masks(case, frames, seen.size)[0], strict=True):
-                    if len(masks) < 2 and (mask != UNLABELLED).any():
-                        masks.add(zlib.crc32(mask.tobytes()))
-                        frames_with_masks.add(zlib.crc32(image.tobytes()))
+                for image, mask in zip(images, read_case_masks(case, frames, inspection.size)[0], strict=True):
+                    if len(mask_hashes) < 2 and (mask != UNLABELLED).any():
+                        mask_hashes.add(zlib.crc32(mask.tobytes()))
+                        annotated_frame_hashes.add(zlib.crc32(image.tobytes()))
         marks = marks_of(case)
     except DataError as error:
-        return replace(seen, problem=str(error))
-    is_copied = len(masks) == 1 and len(frames_with_masks) >= _FEWEST_COPIES and any(seen.content.presence)
-    return replace(seen, problem=seen.content.problem, marks=marks, black_frames=tuple(black), has_one_mask=is_copied)
+        return replace(inspection, problem=str(error))
+    is_copied = (
+        len(mask_hashes) == 1 and len(annotated_frame_hashes) >= _MIN_MASK_COPIES and any(inspection.content.presence)
+    )
+    return replace(
+        inspection,
+        problem=inspection.content.problem,
+        marks=marks,
+        black_frames=tuple(black_frames),
+        has_identical_masks=is_copied,
+    )
 
 
-def _spread_three(frames: Sequence[int]) -> list[int]:
+def _pick_first_middle_last(frames: Sequence[int]) -> list[int]:
     return sorted({frames[0], frames[len(frames) // 2], frames[-1]}) if frames else []
 
 
@@ -85,7 +103,7 @@ def _sample_content(case: Case, outputs: Sequence[OutputSpec]) -> Content:
     """Return what a case holds, as far as its first, middle and last mask show."""
     if "mask" not in case.streams or case.streams["mask"].url:  # shards have stored it
         return Content.of(case, outputs)
-    sampled = _spread_three(range(case.frames) if case.labelled is None else case.labelled)
+    sampled = _pick_first_middle_last(range(case.frames) if case.labelled is None else case.labelled)
     content = Content.of(replace(case, labelled=tuple(sampled), model_labelled=()), outputs)
     return replace(content, annotated=case.mask_count if content.annotated else 0)
 
@@ -93,13 +111,12 @@ def _sample_content(case: Case, outputs: Sequence[OutputSpec]) -> Content:
 def _choose_cheap_frames(case: Case) -> list[int]:
     """Return the first, middle and last frame; of a video file keyframes, as the others need all before them."""
     source = case.streams["video"]
-    is_coded = source.reader == "video" and len(source.paths) == 1
-    return _spread_three(
-        [f for f in list_keyframes(source.paths[0]) if f < case.frames] if is_coded else range(case.frames)
-    )
+    if source.reader == "video" and len(source.paths) == 1:
+        return _pick_first_middle_last([frame for frame in list_keyframes(source.paths[0]) if frame < case.frames])
+    return _pick_first_middle_last(range(case.frames))
 
 
 def _divide_frames(frames: int, size: tuple[int, int]) -> list[range]:
-    """Return all frames, as many at once as fit into memory."""
-    at_once = max(1, AT_ONCE // (3 * size[0] * size[1]))
-    return [range(first, min(first + at_once, frames)) for first in range(0, frames, at_once)]
+    """Divide the frame indices into chunks that fit into memory."""
+    chunk_size = max(1, MAX_DECODED_BYTES // (3 * size[0] * size[1]))
+    return [range(first, min(first + chunk_size, frames)) for first in range(0, frames, chunk_size)]

@@ -1,6 +1,9 @@
-"""What the records say, one function a topic. Each yields sentences with the file that backs them, or nothing.
+"""Statements for a reporting checklist, derived from the stored records of a run and its evaluations.
 
-Checklists get published: no sentence holds a path or the id of a case.
+There is one function ``describe_TOPIC`` for each topic in the table of `items`, where it is looked up by name. It
+yields pairs of a sentence and the file that supports it, or nothing if the records do not cover the topic.
+
+Checklists get published, so no sentence may contain a path or a case id.
 """
 
 import math
@@ -17,50 +20,52 @@ from medvid_core.config.settings import with_lists
 from medvid_core.runs.stored import StoredRun
 from medvid_standard.datasets.tables import read_table
 from medvid_standard.tables import read_lines
-from medvid_standard.tools.checklist.records import RESAMPLES, Records, Scoring
+from medvid_standard.tools.checklist.records import RESAMPLES, Evaluation, RunEvidence
 
 Facts = Iterator[tuple[str, str]]
-RUN, CONFIG, SUMMARY = StoredRun.RECORD, StoredRun.CONFIG, StoredRun.SUMMARY
-SITES = ("site", "centre", "center", "hospital", "institution")
+RUN = StoredRun.RECORD
+CONFIG = StoredRun.CONFIG
+SUMMARY = StoredRun.SUMMARY
+SITE_COLUMNS = ("site", "centre", "center", "hospital", "institution")
 _SLASHES = {"/", "\\"}
 
 
-def _listed(values: Mapping[str, Any]) -> str:
+def _format_values(values: Mapping[str, Any]) -> str:
     """Return the settings that have a value, without anything that may be a path."""
     texts = {key: str(with_lists(value)) for key, value in values.items() if value not in (None, "", [], (), {})}
     return ", ".join(f"{key}={'(not shown)' if _SLASHES & {*text} else text}" for key, text in texts.items())
 
 
-def _settings(of: Records, *starts: str) -> str:
-    return _listed({key: value for key, value in of.run.settings.items() if key.startswith(starts)})
+def _format_settings(evidence: RunEvidence, *prefixes: str) -> str:
+    return _format_values({key: value for key, value in evidence.run.settings.items() if key.startswith(prefixes)})
 
 
-def _interval(values: Sequence[Any]) -> str:
+def _format_interval(values: Sequence[Any]) -> str:
     return in_brackets(*map(as_float, values))
 
 
-def sources(of: Records) -> Facts:
+def describe_sources(evidence: RunEvidence) -> Facts:
     """The data sets."""
-    for each in (each for each in of.scorings if each.other or each.tables is of.run):
-        data = each.tables.data
+    for evaluation in evidence.evaluations:
+        if not evaluation.is_external and evaluation.tables is not evidence.run:
+            continue
+        data = evaluation.tables.data
         kind = "synthetic videos from" if data.get("synthetic") else "files in the layout"
-        yield (
-            f"{each.name}: {kind} {data['name']}, fingerprint {data['fingerprint'][:8]}",
-            SUMMARY if each.other else RUN,
-        )
+        file = SUMMARY if evaluation.is_external else RUN
+        yield f"{evaluation.name}: {kind} {data['name']}, fingerprint {data['fingerprint'][:8]}", file
 
 
-def files(of: Records) -> Facts:
-    """What became of the files of an export, if their list lies beside the run's manifest."""
-    root = Path(of.run.data["root"])
+def describe_files(evidence: RunEvidence) -> Facts:
+    """How many files of an export were used, and why others were excluded, if ``files.csv`` is beside the manifest."""
+    root = Path(evidence.run.data["root"])
     table = (root if root.is_dir() else root.parent) / "files.csv"
-    if not of.run.data["root"] or not table.is_file():
+    if not evidence.run.data["root"] or not table.is_file():
         return
     if not any({"kind", "used", "reason", "case_id"} <= {*cells} for _, cells in read_lines(table, {}, [])[:1]):
-        return  # a table of the user's own
+        return  # an unrelated table with the same name
     rows = [row for _, row in read_table(table, ())]
-    if not {row["case_id"] for row in rows} >= {*of.run.splits["train"]}:
-        return  # that of another export
+    if not {row["case_id"] for row in rows} >= {*evidence.run.splits["train"]}:
+        return  # the table belongs to another export
     unused = [row for row in rows if row["used"] == "no"]
     yield f"Of {len(rows)} exported files, {len(rows) - len(unused)} were taken", table.name
     reasons = Counter("damaged" if row["kind"] == "damaged" else f"{row['kind']}, {row['reason']}" for row in unused)
@@ -68,329 +73,376 @@ def files(of: Records) -> Facts:
         yield f"{count} left out: {reason}", table.name
 
 
-def skipped(of: Records) -> Facts:
+def describe_skipped(evidence: RunEvidence) -> Facts:
     """Cases that could not be used."""
-    yield f"{counted(len(of.run.data['skipped']), 'listed video')} could not be used", RUN
-    if damaged := of.run.record.get("damaged"):
+    yield f"{counted(len(evidence.run.data['skipped']), 'listed video')} could not be used", RUN
+    if damaged := evidence.run.record.get("damaged"):
         yield f"{counted(len(damaged), 'video')} turned out to be damaged during the run", RUN
 
 
-def missing(of: Records) -> Facts:
+def describe_missing(evidence: RunEvidence) -> Facts:
     """Cases without a score."""
-    for each in of.scorings:
-        count = sum(1 for _ in each.tables.stored.table()) - len(each.tables.rows)
+    for evaluation in evidence.evaluations:
+        count = sum(1 for _ in evaluation.tables.stored.table()) - len(evaluation.tables.rows)
         yield (
-            f"{each.name}: {counted(count, 'case')} unreadable or without ground truth, so not scored",
+            f"{evaluation.name}: {counted(count, 'case')} unreadable or without ground truth, so not scored",
             StoredRun.CASES,
         )
 
 
-def subsets(of: Records) -> Facts:
+def describe_subsets(evidence: RunEvidence) -> Facts:
     """The settings that choose cases and clips."""
-    yield _settings(of, "dataset.", "outputs", "study.views", "clip.sampling", "clip.per_case", "clip.max_"), CONFIG
+    yield (
+        _format_settings(evidence, "dataset.", "outputs", "study.views", "clip.sampling", "clip.per_case", "clip.max_"),
+        CONFIG,
+    )
 
 
-def preprocessing(of: Records) -> Facts:
+def describe_preprocessing(evidence: RunEvidence) -> Facts:
     """How clips are made."""
-    info = of.run.info
+    info = evidence.run.info
     clips = f"Clips of {info.frames} frames at stride {info.stride}, resized to {info.size[0]} × {info.size[1]} pixels"
     if info.rate:
         clips += f", from videos thinned to {info.rate:g} fps"
     yield f"{clips}; mean {list(info.clip.mean)}, standard deviation {list(info.clip.std)}", StoredRun.MODEL
-    yield _settings(of, "clip.black_out", "clip.fan_crop", "clip.padding", "preprocess."), CONFIG
+    yield _format_settings(evidence, "clip.black_out", "clip.fan_crop", "clip.padding", "preprocess."), CONFIG
 
 
-def split(of: Records) -> Facts:
-    """The rule of the division."""
-    if of.run.settings.get("split.file"):
-        yield f"By a file of folds. {_settings(of, 'split.fold')}".rstrip(". "), CONFIG
+def describe_split(evidence: RunEvidence) -> Facts:
+    """How the data were split."""
+    if evidence.run.settings.get("split.file"):
+        yield f"By a file of folds. {_format_settings(evidence, 'split.fold')}".rstrip(". "), CONFIG
     else:
-        yield f"Parts that the data fix were kept; any others were drawn with {_settings(of, 'split.')}", CONFIG
+        yield (
+            f"Parts that the data fix were kept; any others were drawn with {_format_settings(evidence, 'split.')}",
+            CONFIG,
+        )
 
 
-def counts(of: Records) -> Facts:
-    """Videos and patients of each part."""
-    omitted = read_omitted(of.run.stored)
-    for part, ids in of.run.splits.items():
-        patients = f" of {counted(len(of.patients[part]), 'patient')}" if of.patients else ""
+def describe_counts(evidence: RunEvidence) -> Facts:
+    """The numbers of videos and patients in each split."""
+    omitted = read_omitted(evidence.run.stored)
+    for split_name, ids in evidence.run.splits.items():
+        patients = f" of {counted(len(evidence.patients[split_name]), 'patient')}" if evidence.patients else ""
         used = f", of which the run used {len(set(ids) - omitted)}" if omitted.intersection(ids) else ""
-        yield f"{part}: {counted(len(ids), 'video')}{patients}{used}", StoredRun.SPLITS
-    for each in of.scorings:
-        yield f"{each.name}: {_scored(each)}", StoredRun.CASES
+        yield f"{split_name}: {counted(len(ids), 'video')}{patients}{used}", StoredRun.SPLITS
+    for evaluation in evidence.evaluations:
+        yield f"{evaluation.name}: {_format_scored_counts(evaluation)}", StoredRun.CASES
 
 
-def _scored(each: Scoring) -> str:
-    rows, studies = each.tables.rows, each.record.get("studies")
+def _format_scored_counts(evaluation: Evaluation) -> str:
+    rows = evaluation.tables.rows
+    studies = evaluation.record.get("studies")
     cases = f"{len(rows)} of {studies['studies']} studies" if studies else counted(len(rows), "video")
     return f"{cases} scored, from {counted(len({row['group_id'] for row in rows.values()}), 'patient')}"
 
 
-def disjoint(of: Records) -> Facts:
-    """Whether patients are shared between parts, counted rather than taken from the settings."""
-    parts = Counter(patient for patients in of.patients.values() for patient in patients)
-    if shared := sum(count > 1 for count in parts.values()):
-        yield f"NOT disjoint: {counted(shared, 'patient')} in more than one part", StoredRun.IDENTITIES
-    elif len(parts) == sum(map(len, of.run.splits.values())):
+def describe_disjoint(evidence: RunEvidence) -> Facts:
+    """Whether any patient is in several splits. This is counted, not inferred from the settings."""
+    split_counts = Counter(patient for patients in evidence.patients.values() for patient in patients)
+    if num_shared := sum(count > 1 for count in split_counts.values()):
+        yield f"NOT disjoint: {counted(num_shared, 'patient')} in more than one part", StoredRun.IDENTITIES
+    elif len(split_counts) == sum(map(len, evidence.run.splits.values())):
         yield "Disjoint by video; the data treat each video as a different patient", StoredRun.IDENTITIES
-    elif parts:
+    elif split_counts:
         yield "Disjoint by patient", StoredRun.IDENTITIES
 
 
-def model(of: Records) -> Facts:
+def describe_model(evidence: RunEvidence) -> Facts:
     """The network."""
-    about = of.run.record["model"]
-    size = f"{about['parameters']:,} parameters, {about['trained_parameters']:,} of them trained"
-    yield f"{about['name']} {about['version']}: {size}", RUN
-    yield _settings(of, "model."), CONFIG
-    yield from outputs(of)
+    model_record = evidence.run.record["model"]
+    size = f"{model_record['parameters']:,} parameters, {model_record['trained_parameters']:,} of them trained"
+    yield f"{model_record['name']} {model_record['version']}: {size}", RUN
+    yield _format_settings(evidence, "model."), CONFIG
+    yield from describe_outputs(evidence)
 
 
-def outputs(of: Records) -> Facts:
+def describe_outputs(evidence: RunEvidence) -> Facts:
     """What is predicted."""
-    for output in of.run.info.outputs:
+    for output in evidence.run.info.outputs:
         yield f"Output {output.name} ({output.task}): {', '.join(output.classes)}", RUN
 
 
-def windows(of: Records) -> Facts:
+def describe_windows(evidence: RunEvidence) -> Facts:
     """How the clips of a video are joined."""
-    yield f"Clips cover each video: {_settings(of, 'clip.blend', 'clip.overlap')}", CONFIG
+    yield f"Clips cover each video: {_format_settings(evidence, 'clip.blend', 'clip.overlap')}", CONFIG
 
 
-def pooling(of: Records) -> Facts:
+def describe_pooling(evidence: RunEvidence) -> Facts:
     """How the videos of a study are joined."""
-    for each in of.scorings:
-        if studies := each.record.get("studies"):
-            yield f"{each.name}: one answer per study, pooled by {studies['pool']}", "studies.csv"
+    for evaluation in evidence.evaluations:
+        if studies := evaluation.record.get("studies"):
+            yield f"{evaluation.name}: one answer per study, pooled by {studies['pool']}", "studies.csv"
 
 
-def software(of: Records) -> Facts:
+def describe_software(evidence: RunEvidence) -> Facts:
     """Versions and hardware."""
     for key in ("versions", "plugins", "hardware"):
-        yield ", ".join(f"{name} {value}" for name, value in of.run.record[key].items()), RUN
+        yield ", ".join(f"{name} {value}" for name, value in evidence.run.record[key].items()), RUN
 
 
-def initial_weights(of: Records) -> Facts:
+def describe_initial_weights(evidence: RunEvidence) -> Facts:
     """The weights before training."""
-    if weights := of.run.info.weights:
-        yield _listed({key: weights.get(key) for key in ("name", "trained_on", "datasets")}), RUN
-    if started := of.run.record.get("begun_from"):
-        yield f"A file of weights with SHA-256 {started['sha256']}", RUN
+    if weights := evidence.run.info.weights:
+        yield _format_values({key: weights.get(key) for key in ("name", "trained_on", "datasets")}), RUN
+    if weights_record := evidence.run.record.get("begun_from"):
+        yield f"A file of weights with SHA-256 {weights_record['sha256']}", RUN
     elif not weights:
-        yield f"No --weights: the model's own initialisation, seed {of.run.seed}", RUN
+        yield f"No --weights: the model's own initialisation, seed {evidence.run.seed}", RUN
 
 
-def training(of: Records) -> Facts:
+def describe_training(evidence: RunEvidence) -> Facts:
     """Loss, optimiser and augmentation."""
     keys = ("epochs", "max_steps", "batch_size", "precision", "ema", "patience", "trainable")
-    yield _settings(of, *(f"train.{key}" for key in keys)), CONFIG
-    if of.run.settings.get("train.batch_size") == "auto":
-        yield f"The batch size that was chosen: {of.run.record['batch_size']}", RUN
+    yield _format_settings(evidence, *(f"train.{key}" for key in keys)), CONFIG
+    if evidence.run.settings.get("train.batch_size") == "auto":
+        yield f"The batch size that was chosen: {evidence.run.record['batch_size']}", RUN
     for section in ("loss.", "optimizer.", "schedule."):
-        yield _settings(of, section), CONFIG
-    usual = {key: value for key, value in default_settings({}).items() if key.startswith("augment.")}
-    changed = {key: value for key, value in of.run.settings.items() if key in usual and with_lists(value) != usual[key]}
-    yield _listed(changed) or "No augmentation", CONFIG
+        yield _format_settings(evidence, section), CONFIG
+    defaults = {key: value for key, value in default_settings({}).items() if key.startswith("augment.")}
+    changed = {
+        key: value
+        for key, value in evidence.run.settings.items()
+        if key in defaults and with_lists(value) != defaults[key]
+    }
+    yield _format_values(changed) or "No augmentation", CONFIG
 
 
-def selection(of: Records) -> Facts:
+def describe_selection(evidence: RunEvidence) -> Facts:
     """The choice of the final weights."""
-    best = of.run.record.get("best") or {}
-    if not of.run.splits.get("val"):
+    best = evidence.run.record.get("best") or {}
+    if not evidence.run.splits.get("val"):
         yield "The last weights: there were no validation cases", RUN
-    elif of.run.record.get("keeps_last"):
+    elif evidence.run.record.get("keeps_last"):
         yield "The last weights: the validation cases judged them, and so did not choose them", RUN
     elif math.isfinite(as_float(best.get("value"))):
-        metric = metric_name(read_validation_metric(of.run.record))
+        metric = metric_name(read_validation_metric(evidence.run.record))
         yield f"Those of step {best['step']}, which had the best {metric} on the validation cases", RUN
 
 
-def ensemble(of: Records) -> Facts:
-    """A run has one model."""
+def describe_ensemble(evidence: RunEvidence) -> Facts:
+    """That no ensemble was used: a run has one model."""
     yield "All results here are those of one model", RUN
 
 
-def imbalance(of: Records) -> Facts:
+def describe_imbalance(evidence: RunEvidence) -> Facts:
     """Weights of classes."""
-    settings = of.run.settings
-    if keys := [
-        key for key in settings if key.startswith("loss.") and key.endswith(".class_weights") and settings[key]
-    ]:
-        yield _settings(of, "loss.name", *keys), CONFIG
+    settings = evidence.run.settings
+    keys = [key for key in settings if key.startswith("loss.") and key.endswith(".class_weights") and settings[key]]
+    if keys:
+        yield _format_settings(evidence, "loss.name", *keys), CONFIG
 
 
-def metrics(of: Records) -> Facts:
+def describe_metrics(evidence: RunEvidence) -> Facts:
     """The names of the metrics."""
-    yield ", ".join(dict.fromkeys(metric_name(name) for each in of.scorings for name in each.values)), RUN
+    yield (
+        ", ".join(
+            dict.fromkeys(metric_name(name) for evaluation in evidence.evaluations for name in evaluation.values)
+        ),
+        RUN,
+    )
 
 
-def uncertainty(of: Records) -> Facts:
+def describe_uncertainty(evidence: RunEvidence) -> Facts:
     """The methods of the intervals."""
-    if methods := {v.method for each in of.scorings for v in each.values.values() if not math.isnan(v.low)}:
-        how = "; ".join(f"{name}, {RESAMPLES} resamples" if "bootstrap" in name else name for name in sorted(methods))
-        yield f"95 % intervals: {how}. They leave out the variation between trainings", StoredRun.CASES
+    values = [value for evaluation in evidence.evaluations for value in evaluation.values.values()]
+    methods = sorted({value.method for value in values if not math.isnan(value.low)})
+    if methods:
+        method_list = "; ".join(f"{name}, {RESAMPLES} resamples" if "bootstrap" in name else name for name in methods)
+        yield f"95 % intervals: {method_list}. They leave out the variation between trainings", StoredRun.CASES
 
 
-def _result(each: Scoring) -> Facts:
-    values = {name: value for name, value in each.values.items() if not math.isnan(value.value)}
-    shown = "; ".join(f"{metric_name(name)} {in_brackets(v.value, v.low, v.high)}" for name, v in values.items())
-    said = [f"{each.name}, {_scored(each)}: {shown}"]
-    said += dict.fromkeys(f"Caution: {value.note}" for value in values.values() if value.note)
-    if lost := each.record.get("mapping", {}).get("left_out"):
-        said.append(f"Caution: the mapping of classes left out {counted(len(lost), 'video')}")
-    yield ". ".join([*said, *_cautions(each)]), StoredRun.CASES
+def _describe_result(evaluation: Evaluation) -> Facts:
+    values = {name: value for name, value in evaluation.values.items() if not math.isnan(value.value)}
+    scores = "; ".join(
+        f"{metric_name(name)} {in_brackets(value.value, value.low, value.high)}" for name, value in values.items()
+    )
+    sentences = [f"{evaluation.name}, {_format_scored_counts(evaluation)}: {scores}"]
+    sentences += dict.fromkeys(f"Caution: {value.note}" for value in values.values() if value.note)
+    if excluded := evaluation.record.get("mapping", {}).get("left_out"):
+        sentences.append(f"Caution: the mapping of classes left out {counted(len(excluded), 'video')}")
+    yield ". ".join([*sentences, *_list_leakage_warnings(evaluation)]), StoredRun.CASES
 
 
-def _cautions(each: Scoring) -> list[str]:
-    """Say why a result may be too good."""
-    said = []
-    if each.record.get("split") in ("train", "val"):
-        said.append("NOT independent: the run had no test cases")
-    if learnt := each.tables.data.get("learnt_by_the_run"):
-        said.append(f"NOT independent: the model learnt from {len(learnt)} of these videos, or from their patients")
-    if each.tables.data["name"] in each.tables.info.weights.get("datasets", "").split():
-        said.append("Caution: the initial weights were trained on this data set")
-    return said
+def _list_leakage_warnings(evaluation: Evaluation) -> list[str]:
+    """Return the reasons why a result may be too optimistic."""
+    warnings = []
+    if evaluation.record.get("split") in ("train", "val"):
+        warnings.append("NOT independent: the run had no test cases")
+    if training_videos := evaluation.tables.data.get("learnt_by_the_run"):
+        warnings.append(
+            f"NOT independent: the model learnt from {len(training_videos)} of these videos, or from their patients"
+        )
+    if evaluation.tables.data["name"] in evaluation.tables.info.weights.get("datasets", "").split():
+        warnings.append("Caution: the initial weights were trained on this data set")
+    return warnings
 
 
-def internal_test(of: Records) -> Facts:
+def describe_internal_test(evidence: RunEvidence) -> Facts:
     """The run's own test, if it had one."""
-    if of.run.record["split"] == "test":
-        yield from _result(of.scorings[0])
+    if evidence.run.record["split"] == "test":
+        yield from _describe_result(evidence.evaluations[0])
 
 
-def results(of: Records) -> Facts:
+def describe_results(evidence: RunEvidence) -> Facts:
     """All results on the run's data."""
-    yield from (fact for each in of.scorings if not each.other for fact in _result(each))
+    yield from (
+        fact
+        for evaluation in evidence.evaluations
+        if not evaluation.is_external
+        for fact in _describe_result(evaluation)
+    )
 
 
-def other_results(of: Records) -> Facts:
+def describe_other_results(evidence: RunEvidence) -> Facts:
     """All results on other data."""
-    yield from (fact for each in of.scorings if each.other for fact in _result(each))
+    yield from (
+        fact for evaluation in evidence.evaluations if evaluation.is_external for fact in _describe_result(evaluation)
+    )
 
 
-def all_results(of: Records) -> Facts:
+def describe_all_results(evidence: RunEvidence) -> Facts:
     """Metrics on all data, calibration and subgroups."""
-    for part in (results, other_results, reliability, subgroups):
-        yield from part(of)
+    yield from describe_results(evidence)
+    yield from describe_other_results(evidence)
+    yield from describe_reliability(evidence)
+    yield from describe_subgroups(evidence)
 
 
-def mapping(of: Records) -> Facts:
-    """How classes were matched."""
-    for each in of.scorings:
-        mapped = each.record.get("mapping") or {}
+def describe_mapping(evidence: RunEvidence) -> Facts:
+    """How the model's classes were mapped to those of external data."""
+    for evaluation in evidence.evaluations:
+        mapped = evaluation.record.get("mapping") or {}
         for output, pair in mapped.get("outputs", {}).items():
             lines = [
                 f"{' + '.join(sides['model'])} {'~' if sides['approximate'] else '='} {' + '.join(sides['data'])}"
                 for sides in pair["classes"].values()
             ]
-            lines += [f"not scored, of the {side}: {', '.join(own)}" for side, own in pair["not_scored"].items() if own]
-            yield f"{each.name}, {output} (model = data): {'; '.join(lines)}", SUMMARY
-            yield from ((f"{each.name}: {line}", SUMMARY) for line in pair.get("units", ()))
-        if lost := mapped.get("left_out"):
-            yield f"{each.name}: the mapping left out {counted(len(lost), 'video')}", SUMMARY
-
-
-def _breakdowns(of: Records) -> Iterator[tuple[Scoring, str, list[dict[str, Any]], str]]:
-    """Yield each ``--by``: the groups that are large enough to be named, and a remark on the rest."""
-    for each in of.scorings:
-        for column, (_, *rows) in each.record.get("subgroups", {}).items():
-            large = [row for row in rows if row["patients"] >= FEWEST_PATIENTS]
-            small = f"{counted(len(rows) - len(large), 'group')} of fewer than {FEWEST_PATIENTS} patients"
-            yield each, column, large, small if len(large) < len(rows) else ""
-
-
-def characteristics(of: Records) -> Facts:
-    """Patients by the columns of ``--by``."""
-    for each, column, rows, rest in _breakdowns(of):
-        groups = [f"{row[column]}: {row['patients']} patients" for row in rows]
-        yield f"{each.name}, by {column}: {'; '.join(filter(None, [*groups, rest]))}", SUMMARY
-
-
-def populations(of: Records) -> Facts:
-    """The same, if a column is known for both the run's data and others."""
-    known = {(column, each.other) for each, column, _, _ in _breakdowns(of)}
-    if any((column, not other) in known for column, other in known):
-        yield from characteristics(of)
-
-
-def subgroups(of: Records, only: Sequence[str] = ()) -> Facts:
-    """The first metric by group; ``only``: for these columns."""
-    for each, column, rows, rest in _breakdowns(of):
-        if not only or column.lower() in only:
-            name = next(iter(each.values))
-            groups = [
-                f"{row[column]} {_interval([row.get(name + end) for end in ('', ':low', ':high')])}" for row in rows
+            lines += [
+                f"not scored, of the {side}: {', '.join(classes)}"
+                for side, classes in pair["not_scored"].items()
+                if classes
             ]
-            yield f"{each.name}, {metric_name(name)} by {column}: {'; '.join(filter(None, [*groups, rest]))}", SUMMARY
+            yield f"{evaluation.name}, {output} (model = data): {'; '.join(lines)}", SUMMARY
+            yield from ((f"{evaluation.name}: {line}", SUMMARY) for line in pair.get("units", ()))
+        if excluded := mapped.get("left_out"):
+            yield f"{evaluation.name}: the mapping left out {counted(len(excluded), 'video')}", SUMMARY
 
 
-def site_results(of: Records) -> Facts:
+def _iterate_subgroups(evidence: RunEvidence) -> Iterator[tuple[Evaluation, str, list[dict[str, Any]], str]]:
+    """Yield for each ``--by`` column: the evaluation, the column, groups large enough to name, a note on the others."""
+    for evaluation in evidence.evaluations:
+        for column, (_, *rows) in evaluation.record.get("subgroups", {}).items():
+            large_groups = [row for row in rows if row["patients"] >= FEWEST_PATIENTS]
+            small_groups_note = (
+                f"{counted(len(rows) - len(large_groups), 'group')} of fewer than {FEWEST_PATIENTS} patients"
+            )
+            yield evaluation, column, large_groups, small_groups_note if len(large_groups) < len(rows) else ""
+
+
+def describe_characteristics(evidence: RunEvidence) -> Facts:
+    """Patients by the columns of ``--by``."""
+    for evaluation, column, rows, small_groups_note in _iterate_subgroups(evidence):
+        groups = [f"{row[column]}: {row['patients']} patients" for row in rows]
+        yield f"{evaluation.name}, by {column}: {'; '.join(filter(None, [*groups, small_groups_note]))}", SUMMARY
+
+
+def describe_populations(evidence: RunEvidence) -> Facts:
+    """Patient characteristics, if some column is known for both the run's data and external data."""
+    known = {(column, evaluation.is_external) for evaluation, column, _, _ in _iterate_subgroups(evidence)}
+    if any((column, not other) in known for column, other in known):
+        yield from describe_characteristics(evidence)
+
+
+def describe_subgroups(evidence: RunEvidence, columns: Sequence[str] = ()) -> Facts:
+    """The first metric by subgroup, for the given columns or else for all."""
+    for evaluation, column, rows, small_groups_note in _iterate_subgroups(evidence):
+        if not columns or column.lower() in columns:
+            name = next(iter(evaluation.values))
+            groups = [
+                f"{row[column]} {_format_interval([row.get(name + end) for end in ('', ':low', ':high')])}"
+                for row in rows
+            ]
+            yield (
+                f"{evaluation.name}, {metric_name(name)} by {column}: "
+                f"{'; '.join(filter(None, [*groups, small_groups_note]))}",
+                SUMMARY,
+            )
+
+
+def describe_site_results(evidence: RunEvidence) -> Facts:
     """The first metric by site."""
-    yield from subgroups(of, SITES)
+    yield from describe_subgroups(evidence, SITE_COLUMNS)
 
 
-def site_method(of: Records) -> Facts:
+def describe_site_method(evidence: RunEvidence) -> Facts:
     """How sites were compared, if they were."""
-    if any(site_results(of)):
+    if any(describe_site_results(evidence)):
         yield f"Each site of {FEWEST_PATIENTS} or more patients was scored separately, with intervals", SUMMARY
 
 
-def _fits(of: Records) -> Iterator[dict[str, Any]]:
-    return (fit for each in of.scorings for fit in each.record["model"].get("calibration", ()))
+def _iterate_calibration_fits(evidence: RunEvidence) -> Iterator[dict[str, Any]]:
+    return (fit for evaluation in evidence.evaluations for fit in evaluation.record["model"].get("calibration", ()))
 
 
-def calibration(of: Records) -> Facts:
+def describe_calibration(evidence: RunEvidence) -> Facts:
     """The calibrations of the evaluated models."""
-    for fit in _fits(of):
-        slope, intercept = ([round(value, 3) for value in fit[key]] for key in ("slope", "intercept"))
+    for fit in _iterate_calibration_fits(evidence):
+        slope = [round(value, 3) for value in fit["slope"]]
+        intercept = [round(value, 3) for value in fit["intercept"]]
         failed = f"; no fit was possible for {', '.join(fit['unfitted'])}" if fit["unfitted"] else ""
         yield f"Calibration of {fit['output']} on {fit['cases']}: logits × {slope} + {intercept}{failed}", SUMMARY
 
 
-def thresholds(of: Records) -> Facts:
+def describe_thresholds(evidence: RunEvidence) -> Facts:
     """The thresholds from validation."""
-    for fit in _fits(of):
+    for fit in _iterate_calibration_fits(evidence):
         for label, rules in fit["thresholds"].items():
             cuts = ", ".join(f"{cut:.4g} ({rule})" for rule, cut in rules.items())
             yield f"Thresholds for {label}, from validation cases: {cuts}", SUMMARY
 
 
-def _findings(of: Records) -> Iterator[tuple[str, dict[str, Any]]]:
-    for each in of.scorings:
-        for entry in each.record.get("probabilities", ()):
-            about = "; ".join([f"{entry['positive']} of {entry['cases']} cases", *_cautions(each)])
-            yield f"{each.name}, {entry['finding']} ({about})", entry
+def _iterate_findings(evidence: RunEvidence) -> Iterator[tuple[str, dict[str, Any]]]:
+    for evaluation in evidence.evaluations:
+        for entry in evaluation.record.get("probabilities", ()):
+            context = "; ".join([f"{entry['positive']} of {entry['cases']} cases", *_list_leakage_warnings(evaluation)])
+            yield f"{evaluation.name}, {entry['finding']} ({context})", entry
 
 
-def _reliability(name: str, entry: Mapping[str, Any], state: str) -> tuple[str, str]:
-    shown = (f"{key} {_interval(entry[state][key.lower()])}" for key in ("ECE", "Brier", "intercept", "slope"))
-    return f"{name}, {state}: {'; '.join(shown)}", SUMMARY
+def _format_reliability(name: str, entry: Mapping[str, Any], state: str) -> tuple[str, str]:
+    statistics = (
+        f"{key} {_format_interval(entry[state][key.lower()])}" for key in ("ECE", "Brier", "intercept", "slope")
+    )
+    return f"{name}, {state}: {'; '.join(statistics)}", SUMMARY
 
 
-def reliability(of: Records) -> Facts:
+def describe_reliability(evidence: RunEvidence) -> Facts:
     """The calibration of the probabilities as they were scored."""
-    for name, entry in _findings(of):
+    for name, entry in _iterate_findings(evidence):
         if not entry["too_few"]:
-            yield _reliability(name, entry, "calibrated" if "calibrated" in entry else "uncalibrated")
+            yield _format_reliability(name, entry, "calibrated" if "calibrated" in entry else "uncalibrated")
 
 
-def calibration_results(of: Records) -> Facts:
+def describe_calibration_results(evidence: RunEvidence) -> Facts:
     """Calibration before and after."""
-    for name, entry in _findings(of):
-        for state in ("uncalibrated", "calibrated") if "calibrated" in entry else ():
-            yield _reliability(name, entry, state)
+    for name, entry in _iterate_findings(evidence):
+        if "calibrated" in entry:
+            yield _format_reliability(name, entry, "uncalibrated")
+            yield _format_reliability(name, entry, "calibrated")
 
 
-def operating_points(of: Records) -> Facts:
+def describe_operating_points(evidence: RunEvidence) -> Facts:
     """Results at thresholds from validation; never at one chosen on the scored cases."""
-    for name, entry in _findings(of):
+    for name, entry in _iterate_findings(evidence):
         for point in entry.get("operating_points", ()):
             if point["chosen_on"] == "validation":
-                shown = "; ".join(f"{key} {_interval(value)}" for key, value in point["values"].items())
-                yield f"{name}, threshold {point['threshold']:.4g} from validation: {shown}", SUMMARY
+                scores = "; ".join(f"{key} {_format_interval(value)}" for key, value in point["values"].items())
+                yield f"{name}, threshold {point['threshold']:.4g} from validation: {scores}", SUMMARY
 
 
-def failures(of: Records) -> Facts:
-    """Where to look at errors."""
-    shown = {"report.html": "The report lists the worst cases", "confusion.csv": "A confusion matrix"}
-    yield from ((words, file) for file, words in shown.items() if (of.run.directory / file).is_file())
+def describe_failures(evidence: RunEvidence) -> Facts:
+    """The files that show the model's errors."""
+    descriptions = {"report.html": "The report lists the worst cases", "confusion.csv": "A confusion matrix"}
+    for file, description in descriptions.items():
+        if (evidence.run.directory / file).is_file():
+            yield description, file

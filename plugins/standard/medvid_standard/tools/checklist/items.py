@@ -1,7 +1,8 @@
 """The items of CLAIM 2024 and TRIPOD+AI, in our own words: their texts are not ours to copy.
 
-A row has the key in ``study.yaml``, the topic, the number in each checklist, and the `facts` that answer it. The rows
-were not compared with the published checklists: see docs/how-to/evaluate.md.
+The columns are: the key in ``study.yaml``, the topic, the item's number in CLAIM and in TRIPOD+AI, and the functions of
+`facts` that fill it in (``sources`` stands for `facts.describe_sources`). The rows were not compared with the published
+checklists: see docs/how-to/evaluate.md.
 """
 
 from dataclasses import dataclass
@@ -88,7 +89,7 @@ involvement         | How patients and the public had a say            |    | 19
 
 @dataclass(frozen=True)
 class Item:
-    """A row of the table above; ``numbers`` by checklist, empty where that lacks the item."""
+    """One checklist item. ``numbers`` has its number in each checklist, which is empty if that lacks the item."""
 
     key: str
     topic: str
@@ -96,14 +97,15 @@ class Item:
     facts: list[str]
 
 
-def _item(row: str) -> Item:
+def _parse_item(row: str) -> Item:
     key, topic, *numbers, facts = (cell.strip() for cell in row.split("|"))
     return Item(key, topic, dict(zip(TITLES, numbers, strict=True)), facts.split())
 
 
-ITEMS = tuple(map(_item, _ROWS.strip().splitlines()))
+ITEMS = tuple(map(_parse_item, _ROWS.strip().splitlines()))
 
 
-def items_of(checklist: str) -> list[Item]:
-    """Return the items of one of `TITLES`, in its order."""
-    return sorted((item for item in ITEMS if item.numbers[checklist]), key=lambda i: natural_key(i.numbers[checklist]))
+def list_items(checklist: str) -> list[Item]:
+    """Return the items of a checklist (a key of `TITLES`), in the checklist's order."""
+    items = [item for item in ITEMS if item.numbers[checklist]]
+    return sorted(items, key=lambda item: natural_key(item.numbers[checklist]))

@@ -24,18 +24,18 @@ RESAMPLES = 1000
 
 
 @dataclass(frozen=True)
-class Scoring:
-    """The result of the run itself, or of one evaluation.
+class Evaluation:
+    """The scores of a run's model on one set of cases: the run's own result, or that of a later evaluation.
 
     Attributes:
-        name: its number and kind; no path, which may name a person.
-        tables: its record and cases.
-        other: whether its data are not the run's.
+        name: its number and kind. It contains no path, since a path may name a person.
+        tables: its record and per-case results.
+        is_external: whether it used other data than the run.
     """
 
     name: str
     tables: FinishedRun
-    other: bool = False
+    is_external: bool = False
 
     @property
     def record(self) -> Mapping[str, Any]:
@@ -48,55 +48,55 @@ class Scoring:
         Progress().say(f"resampling the patients of {self.name}")
         outputs = self.tables.info.outputs
         metrics = build_metrics(list(self.record["metrics"]), outputs)
-        higher = {spec.name: spec.higher_is_better for spec in registry().specs(MetricSpec)}
-        found = Scores(cases_of([self.tables], metrics), metrics, higher, RESAMPLES).estimate_values()
-        wanted = {"", *(output.name for output in outputs if len(outputs) > 1)}
-        return {name: value for name, value in found.items() if name.partition("/")[2] in wanted}
+        higher_is_better = {spec.name: spec.higher_is_better for spec in registry().specs(MetricSpec)}
+        estimates = Scores(cases_of([self.tables], metrics), metrics, higher_is_better, RESAMPLES).estimate_values()
+        output_names = {"", *(output.name for output in outputs if len(outputs) > 1)}
+        return {name: value for name, value in estimates.items() if name.partition("/")[2] in output_names}
 
 
 @dataclass(frozen=True)
-class Records:
+class RunEvidence:
     """A run, and the results of its model: first the run's own, then those of evaluations."""
 
     run: FinishedRun
-    scorings: Sequence[Scoring]
+    evaluations: Sequence[Evaluation]
 
     @functools.cached_property
     def patients(self) -> dict[str, set[str]]:
-        """The patients of each part; empty if the run does not remember them."""
+        """The patients of each split; empty if the run did not record them."""
         stored = read_identities(self.run.stored)
         if not stored:
             return {}
         cases = Memory.from_dict(stored).cases
-        return {part: {cases[name].patient for name in ids if name in cases} for part, ids in self.run.splits.items()}
+        return {split: {cases[name].patient for name in ids if name in cases} for split, ids in self.run.splits.items()}
 
 
-def read_records(directory: Path, elsewhere: Sequence[Path]) -> Records:
-    """Read a run, the evaluations in its folder, and those ``elsewhere``; say which is which.
+def read_records(directory: Path, extra_folders: Sequence[Path]) -> RunEvidence:
+    """Read a run, the evaluations in its folder, and those in ``extra_folders``; log the name given to each.
 
     Raises:
         DataError: the run has not finished, or a named folder holds no evaluation of its weights.
     """
-    run, progress = read_finished(directory), Progress()
-    named = [folder.resolve() for folder in elsewhere]
-    folders = dict.fromkeys(
-        [*sorted(path.parent.resolve() for path in directory.glob(f"*/{StoredRun.SUMMARY}")), *named]
-    )
+    run = read_finished(directory)
+    progress = Progress()
+    requested_folders = [folder.resolve() for folder in extra_folders]
+    inner_folders = sorted(path.parent.resolve() for path in directory.glob(f"*/{StoredRun.SUMMARY}"))
+    folders = dict.fromkeys([*inner_folders, *requested_folders])
     weights = weights_hash(Predictor.load(directory, device="cpu").model) if folders else ""
-    scorings = [Scoring(f"the run ({run.record['split']} cases)", run)]
+    evaluations = [Evaluation(f"the run ({run.record['split']} cases)", run)]
     for folder in folders:
         record = StoredRun(folder).evaluation_record
         if record.get("weights_hash") == weights:
-            scorings.append(_evaluation(run, folder, record, len(scorings)))
-            progress.say(f"read     {folder} as {scorings[-1].name}")
-        elif folder in named:
+            evaluations.append(_read_evaluation(run, folder, record, len(evaluations)))
+            progress.say(f"read     {folder} as {evaluations[-1].name}")
+        elif folder in requested_folders:
             raise DataError(f"{folder} records no evaluation of the weights of {directory}. Evaluate that run again.")
         else:
             progress.note(f"left out {folder}: it records no evaluation of the run's final weights")
-    return Records(run, scorings)
+    return RunEvidence(run, evaluations)
 
 
-def _evaluation(run: FinishedRun, folder: Path, record: Mapping[str, Any], number: int) -> Scoring:
+def _read_evaluation(run: FinishedRun, folder: Path, record: Mapping[str, Any], number: int) -> Evaluation:
     data = record["dataset"]
     kind = f"{data['name']}, {data['split']} cases{', calibrated' if record['model'].get('calibration') else ''}"
-    return Scoring(f"evaluation {number} ({kind})", run.read_evaluation(folder), other=not data["of_the_run"])
+    return Evaluation(f"evaluation {number} ({kind})", run.read_evaluation(folder), is_external=not data["of_the_run"])

@@ -54,7 +54,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``compare``."""
-    named_models = (word.rpartition("=") for word in (arguments.models or "").split(",") if word)
+    named_models = (argument.rpartition("=") for argument in (arguments.models or "").split(",") if argument)
     models = [Row(name.strip(), model=model.strip()) for name, _, model in named_models]
     runs, settings = _sort_words(arguments.settings, takes_settings=bool(models or arguments.row))
     load_average = os.getloadavg()[0] if hasattr(os, "getloadavg") else None  # now, before our own work adds load
@@ -76,23 +76,27 @@ def run(arguments: argparse.Namespace) -> None:
     train_and_compare(replace(TrainingRequest.of(arguments), settings=settings, out=None), options, arguments.out)
 
 
-def _sort_words(words: list[str], takes_settings: bool) -> tuple[dict[str, list[Path]], list[str]]:
-    """Return the runs by the name of their row, and the settings. Where none are taken, ``NAME=FOLDER`` is a row."""
+def _sort_words(arguments: list[str], takes_settings: bool) -> tuple[dict[str, list[Path]], list[str]]:
+    """Return the run directories by the name of their row, and the overrides.
+
+    Unless ``takes_settings``, an argument ``NAME=FOLDER`` names a row.
+    """
     runs: dict[str, list[Path]] = {}
     settings = []
-    for word in words:
-        name, _, place = word.partition("=")
+    for argument in arguments:
+        name, _, location = argument.partition("=")
         is_setting = "." in name or name == "metrics"
-        if "=" not in word or Path(word).is_dir():
-            runs.setdefault("", []).extend(_expand(word))
-        elif name and place and not takes_settings and (_expand(place)[0].is_dir() or not is_setting):
-            runs.setdefault(name, []).extend(_expand(place))
+        if "=" not in argument or Path(argument).is_dir():
+            runs.setdefault("", []).extend(_expand_pattern(argument))
+        elif name and location and not takes_settings and (_expand_pattern(location)[0].is_dir() or not is_setting):
+            runs.setdefault(name, []).extend(_expand_pattern(location))
         else:
-            settings.append(word)
+            settings.append(argument)
     return runs, settings
 
 
-def _expand(word: str) -> list[Path]:
-    """Return the paths that a word matches. No shell expands ``NAME=runs/*``, and Windows' shells expand nothing."""
-    path = os.path.expanduser(word)
-    return [Path(each) for each in ("*" in word and sorted(glob.glob(path))) or [path]]
+def _expand_pattern(pattern: str) -> list[Path]:
+    """Return the paths that match a pattern. No shell expands ``NAME=runs/*``, and Windows' shells expand nothing."""
+    path = os.path.expanduser(pattern)
+    matches = sorted(glob.glob(path)) if "*" in pattern else []
+    return [Path(match) for match in matches or [path]]

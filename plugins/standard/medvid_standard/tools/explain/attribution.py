@@ -1,4 +1,4 @@
-"""Attribution: how much each place of a clip supports the model's prediction.
+"""Attribution methods (Grad-CAM, integrated gradients): how much each pixel of a clip supports a prediction.
 
 One number is explained: the log odds of the class in question, ``log p / (1 - p)``, or the number itself for a
 regression. Log odds, not logits: a single logit describes the first class as well as the second, with the opposite
@@ -23,56 +23,58 @@ from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
 
 EXPLAINED_TASKS = ("classification", "multilabel", "ordinal", "regression")
-"""Tasks with one answer for a clip."""
+"""Tasks with one prediction for a whole clip."""
 
-STEPS = (32, 128)
-"""Points at which gradients are taken between baseline and clip; the second number if the first do not add up."""
+INTEGRATION_STEPS = (32, 128)
+"""Numbers of points on the path from baseline to clip. The second is used if the first misses the tolerance."""
 
-CLOSED = 0.05
-"""Attributions add up if their sum is off by no more than this fraction of what it should be."""
+COMPLETENESS_TOLERANCE = 0.05
+"""The largest relative difference between the sum of the attributions and ``score(clip) - score(baseline)``."""
 
-COARSE = 4
+MIN_MAP_SIDE = 4
 """Maps with fewer rows or columns than this do not localise."""
 
-NOT = "not "
-"""In front of a class: asks for the evidence against it."""
+NEGATION_PREFIX = "not "
+"""Written before a class name, it selects the evidence against that class."""
 
 
 @dataclass(frozen=True)
-class Question:
-    """The question put to a model: one value of one of its outputs.
+class AttributionTarget:
+    """The scalar to be explained: one value of one of a model's outputs.
 
     Attributes:
         output: the output.
-        number: index of the value: a class, a label, "above grade k", or a number.
-        negated: the evidence against it is asked for.
+        index: index of the value: a class, a label, "above grade k", or a regressed number.
+        negated: whether the evidence against it is explained.
     """
 
     output: OutputSpec
-    number: int
+    index: int
     negated: bool = False
 
     @property
-    def words(self) -> str:
-        """The question in words, as `ask` reads it."""
-        label = self.output.classes[self.number]
-        return (NOT if self.negated else "") + (f"above {label}" if self.output.task == "ordinal" else label)
+    def label(self) -> str:
+        """The target as text, in the form that `parse_target` parses."""
+        label = self.output.classes[self.index]
+        if self.output.task == "ordinal":
+            label = f"above {label}"
+        return NEGATION_PREFIX + label if self.negated else label
 
-    def score(self, raw: Tensor) -> Tensor:
+    def score(self, logits: Tensor) -> Tensor:
         """Return the log odds, or the number, [B], of the model's output, [B,K]."""
-        value = raw[:, self.number]
+        value = logits[:, self.index]
         if self.output.task == "classification":  # of a softmax
-            others = [number for number in range(raw.shape[1]) if number != self.number]
-            value = value - raw[:, others].logsumexp(1)
+            other_indices = [number for number in range(logits.shape[1]) if number != self.index]
+            value = value - logits[:, other_indices].logsumexp(1)
         return -value if self.negated else value
 
-    def answer(self, predicted: Tensor) -> float:
+    def select_prediction(self, predicted: Tensor) -> float:
         """Return the probability, or the number, in the prediction for a video, [K]."""
-        value = float(predicted[self.number])
+        value = float(predicted[self.index])
         return 1 - value if self.negated and self.output.task != "regression" else value
 
 
-def explained_output(info: ModelInfo, name: str = "") -> OutputSpec:
+def select_output(info: ModelInfo, name: str = "") -> OutputSpec:
     """Return the output to explain.
 
     Args:
@@ -82,29 +84,30 @@ def explained_output(info: ModelInfo, name: str = "") -> OutputSpec:
     Raises:
         ConfigError: there is no output of that name, it cannot be explained, or there are several.
     """
-    fitting = [output for output in info.outputs if output.task in EXPLAINED_TASKS]
-    names, all_names = [output.name for output in fitting], [output.name for output in info.outputs]
+    explainable = [output for output in info.outputs if output.task in EXPLAINED_TASKS]
+    names = [output.name for output in explainable]
+    all_names = [output.name for output in info.outputs]
     name = respell(name, all_names)
     if name and name not in all_names:
         raise ConfigError(
             f"--output {name}: the model has no such output.{did_you_mean(name, all_names)} "
             f"It has: {', '.join(all_names)}."
         )
-    found = [output for output in fitting if name in ("", output.name)]
-    if not found:
-        refused = next(output for output in info.outputs if name in ("", output.name))
+    matches = [output for output in explainable if name in ("", output.name)]
+    if not matches:
+        unsupported = next(output for output in info.outputs if name in ("", output.name))
         raise ConfigError(
-            f"Output {refused.name!r} ({refused.task}) cannot be explained: it has a value for every frame or "
+            f"Output {unsupported.name!r} ({unsupported.task}) cannot be explained: it has a value for every frame or "
             f"pixel. Only outputs for whole videos can be explained ({', '.join(EXPLAINED_TASKS)})"
             + (f", of this model {', '.join(names)}." if names else ", of which this model has none.")
         )
-    if len(found) > 1:
+    if len(matches) > 1:
         raise ConfigError(f"The model has several outputs: say which to explain with --output ({', '.join(names)}).")
-    return found[0]
+    return matches[0]
 
 
-def ask(output: OutputSpec, wanted: str) -> Question:
-    """Return the question asked by the user.
+def parse_target(output: OutputSpec, wanted: str) -> AttributionTarget:
+    """Parse the user's ``--class`` into a target.
 
     Args:
         output: the output it is about.
@@ -115,41 +118,42 @@ def ask(output: OutputSpec, wanted: str) -> Question:
         ConfigError: the output has no such class.
     """
     labels = output.classes[:-1] if output.task == "ordinal" else output.classes
-    known = {label: number for number, label in enumerate(labels)}
+    index_by_label = {label: number for number, label in enumerate(labels)}
     if output.task == "ordinal":
-        known = {f"above {label}": number for label, number in known.items()} | known
-    for text, negated in ((wanted, False), (wanted.removeprefix(NOT), True)):
-        if (name := respell(text, known, numbers=output.task == "regression")) in known:
-            return Question(output, known[name], negated=negated)
+        index_by_label = {f"above {label}": number for label, number in index_by_label.items()} | index_by_label
+    for text, negated in ((wanted, False), (wanted.removeprefix(NEGATION_PREFIX), True)):
+        if (name := respell(text, index_by_label, numbers=output.task == "regression")) in index_by_label:
+            return AttributionTarget(output, index_by_label[name], negated=negated)
     kind = {"ordinal": "grade to lie above", "regression": "number"}.get(output.task, "class")
     raise ConfigError(
-        f"--class {wanted}: output {output.name!r} has no such {kind}.{did_you_mean(wanted, known)} "
+        f"--class {wanted}: output {output.name!r} has no such {kind}.{did_you_mean(wanted, index_by_label)} "
         f"It has: {', '.join(labels)}."
     )
 
 
-def predicted_question(output: OutputSpec, predicted: Tensor) -> Question:
-    """Ask about the prediction for a video, [K]: the class, the likeliest label, the grade's lower end, the number.
+def choose_predicted_target(output: OutputSpec, predicted: Tensor) -> AttributionTarget:
+    """Return the target that matches a video's prediction [K].
 
-    For the lowest grade, which has no lower end, ask "not above" it.
+    It is the likeliest class or label, the regressed number, or for grade k "above k - 1". For the lowest grade, it is
+    "not above" that grade.
     """
     if output.task != "ordinal":
-        return Question(output, 0 if output.task == "regression" else int(predicted.argmax()))
+        return AttributionTarget(output, 0 if output.task == "regression" else int(predicted.argmax()))
     grade = int((predicted > 0.5).sum())
-    return Question(output, max(0, grade - 1), negated=grade == 0)
+    return AttributionTarget(output, max(0, grade - 1), negated=grade == 0)
 
 
-class Asked(nn.Module):
-    """A model with one value, in evaluation mode.
+class TargetScorer(nn.Module):
+    """Wraps a model, in evaluation mode, so that it returns only the scalar to be explained.
 
     Args:
         model: made by medvid; its parameters must not require gradients, which would be computed in vain.
 
     Attributes:
-        question: what is asked.
+        target: the value to return. Set it before each video.
     """
 
-    question: Question
+    target: AttributionTarget
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
@@ -157,8 +161,8 @@ class Asked(nn.Module):
         self.eval()
 
     def forward(self, batch: Batch) -> Tensor:
-        """Return the log odds, or the number, asked for, [B,1]."""
-        return self.question.score(self.model(batch)[self.question.output.name].float())[:, None]
+        """Return the target's log odds, or its regressed number, [B,1]."""
+        return self.target.score(self.model(batch)[self.target.output.name].float())[:, None]
 
 
 @dataclass(frozen=True)
@@ -166,7 +170,7 @@ class Attribution:
     """The attribution of one clip.
 
     Attributes:
-        maps: by stream, how much every pixel supports the answer, float [T,H,W], on the CPU.
+        maps: by stream, how much every pixel supports the target, float [T,H,W], on the CPU.
         attributed: sum of all maps; None if it has no meaning.
         difference: what the sum should be: the value of the clip minus that of the baseline.
         sizes: by stream, frames, height and width of the original maps; empty: those of the clip.
@@ -180,15 +184,15 @@ class Attribution:
 
 def read_streams(batch: Mapping[str, Any], info: ModelInfo) -> dict[str, Tensor]:
     """Return the image streams [B,T,C,H,W] and points [B,T,K,2] that a model reads, each detached from any graph."""
-    found = {name: batch[name] for name in info.clip.streams if isinstance(batch.get(name), Tensor)}
-    return {name: value.detach() for name, value in found.items() if value.is_floating_point() and value.dim() >= 4}
+    tensors = {name: batch[name] for name in info.clip.streams if isinstance(batch.get(name), Tensor)}
+    return {name: value.detach() for name, value in tensors.items() if value.is_floating_point() and value.dim() >= 4}
 
 
 @contextmanager
-def differentiable(model: nn.Module) -> Iterator[None]:
+def enable_gradients(model: nn.Module) -> Iterator[None]:
     """Let gradients flow through a model in evaluation mode: cuDNN's recurrent layers need training mode for that."""
-    recurrent = any(isinstance(module, nn.RNNBase) for module in model.modules())
-    with torch.enable_grad(), torch.backends.cudnn.flags(enabled=torch.backends.cudnn.enabled and not recurrent):
+    is_recurrent = any(isinstance(module, nn.RNNBase) for module in model.modules())
+    with torch.enable_grad(), torch.backends.cudnn.flags(enabled=torch.backends.cudnn.enabled and not is_recurrent):
         yield
 
 
@@ -201,7 +205,7 @@ class GradCam:
     neighbouring frames (T' = T - 1), a map belongs to the first frame of its pair, and the last map is repeated.
 
     Args:
-        asked: the model.
+        scorer: the model.
         info: its description.
 
     Raises:
@@ -211,19 +215,19 @@ class GradCam:
     title = "Grad-CAM"
     signed = False
 
-    def __init__(self, asked: Asked, info: ModelInfo) -> None:
-        self.asked = asked
+    def __init__(self, scorer: TargetScorer, info: ModelInfo) -> None:
+        self.scorer = scorer
         self.info = info
-        self.layers = find_abilities(asked.model).attribution_layers
+        self.layers = find_abilities(scorer.model).attribution_layers
         if not self.layers:
             raise ConfigError(
                 f"{info.name} names no layer for Grad-CAM (the attribute attribution_layer of its network). "
                 "Use --method integrated-gradients."
             )
-        modules = dict(asked.model.named_modules())
+        modules = dict(scorer.model.named_modules())
         for layer in self.layers.values():
             if layer not in modules:
-                raise self._useless(layer, "is not in the network")
+                raise self._make_layer_error(layer, "is not in the network")
 
     def settings(self) -> dict[str, Any]:
         """Return the layer of each stream."""
@@ -236,39 +240,44 @@ class GradCam:
             ConfigError: a layer does not contribute to the value, or gives no maps.
         """
         streams = read_streams(batch, self.info)
-        followed: Any = {**batch, **{name: value.clone().requires_grad_() for name, value in streams.items()}}
-        frames, (height, width) = batch["frame_real"].shape[1], batch["video"].shape[-2:]
-        found, sizes = {}, {}
+        batch_with_grad: Any = {**batch, **{name: value.clone().requires_grad_() for name, value in streams.items()}}
+        frames = batch["frame_real"].shape[1]
+        height, width = batch["video"].shape[-2:]
+        maps_by_stream = {}
+        sizes = {}
         for stream, layer in self.layers.items():
-            maps = self._compute_maps(followed, layer)
+            maps = self._compute_maps(batch_with_grad, layer)
             sizes[stream] = (maps.shape[0], maps.shape[1], maps.shape[2])
-            found[stream] = at_frames(maps, (frames, height, width)).cpu()
-        return Attribution(found, sizes=sizes)
+            maps_by_stream[stream] = upsample_to_clip(maps, (frames, height, width)).cpu()
+        return Attribution(maps_by_stream, sizes=sizes)
 
     def _compute_maps(self, batch: Batch, name: str) -> Tensor:
         """Return the maps of a layer for one clip, [T',h,w], at the layer's own size."""
-        layer = self.asked.model.get_submodule(name)
+        layer = self.scorer.model.get_submodule(name)
         recorded: list[Tensor] = []
 
         def record(_layer: nn.Module, _inputs: object, features: object) -> None:
             if not isinstance(features, Tensor) or features.dim() not in (4, 5):
-                given = list(features.shape) if isinstance(features, Tensor) else f"a {type(features).__name__}"
-                raise self._useless(name, f"gives {given}, which are not maps [B,C,T,H,W] or [B*T,C,H,W]")
+                description = list(features.shape) if isinstance(features, Tensor) else f"a {type(features).__name__}"
+                raise self._make_layer_error(
+                    name, f"gives {description}, which are not maps [B,C,T,H,W] or [B*T,C,H,W]"
+                )
             recorded.append(features)
 
         def score(_video: Tensor) -> Tensor:
-            value: Tensor = self.asked(batch)
+            value: Tensor = self.scorer(batch)
             if not recorded or not _depends_on(value, recorded[-1]):
-                raise self._useless(name, "does not contribute to the answer")
+                raise self._make_layer_error(name, "does not contribute to the answer")
             return value
 
         with layer.register_forward_hook(record):
             maps: Tensor = attr.LayerGradCam(score, layer).attribute(batch["video"], relu_attributions=True).detach()
         return maps[0, 0] if maps.dim() == 5 else maps[:, 0]
 
-    def _useless(self, layer: str, why: str) -> ConfigError:
+    def _make_layer_error(self, layer: str, reason: str) -> ConfigError:
         return ConfigError(
-            f"{self.info.name}: Grad-CAM cannot use the layer {layer!r}: it {why}. Use --method integrated-gradients."
+            f"{self.info.name}: Grad-CAM cannot use the layer {layer!r}: it {reason}. "
+            "Use --method integrated-gradients."
         )
 
 
@@ -279,9 +288,9 @@ def _depends_on(value: Tensor, features: Tensor) -> bool:
     return gradient is not None
 
 
-def at_frames(maps: Tensor, size: tuple[int, int, int]) -> Tensor:
+def upsample_to_clip(maps: Tensor, size: tuple[int, int, int]) -> Tensor:
     """Interpolate maps [T',h,w] linearly to the frames, height and width of a clip, [T,H,W]."""
-    if len(maps) == size[0] - 1:  # between neighbours
+    if len(maps) == size[0] - 1:  # one map for each pair of neighbouring frames
         maps = torch.cat([maps, maps[-1:]])
     return F.interpolate(maps[None, None], size=size, mode="trilinear", align_corners=False)[0, 0]
 
@@ -290,25 +299,28 @@ class IntegratedGradients:
     """Integrated gradients (Sundararajan et al., ICML 2017, equation 1), by Captum, for all streams together.
 
     The baseline is 0 in the network's input: the mean colour of its normalisation, no motion, an empty mask. Gradients
-    are taken at `STEPS` points (Gauss–Legendre) from there to the clip; the sum over channels keeps its sign. All maps
-    together add up to the value of the clip minus that of the baseline, except for the error of the integral, which
-    decides how many points are used.
+    are taken at `INTEGRATION_STEPS` points (Gauss–Legendre) from there to the clip; the sum over channels keeps its
+    sign. All maps together add up to the score of the clip minus that of the baseline (completeness), except for the
+    error of the integral, which decides how many points are used.
 
     Args:
-        asked: the model.
+        scorer: the model.
         info: its description.
     """
 
     title = "Integrated gradients"
     signed = True
 
-    def __init__(self, asked: Asked, info: ModelInfo) -> None:
-        self.asked = asked
+    def __init__(self, scorer: TargetScorer, info: ModelInfo) -> None:
+        self.scorer = scorer
         self.info = info
 
     def settings(self) -> dict[str, Any]:
         """Return the steps and the baseline."""
-        return {"steps": list(STEPS), "baseline": "0 after normalisation: mean colour, no motion, empty masks"}
+        return {
+            "steps": list(INTEGRATION_STEPS),
+            "baseline": "0 after normalisation: mean colour, no motion, empty masks",
+        }
 
     def attribute(self, batch: Batch) -> Attribution:
         """Attribute the value of one clip."""
@@ -319,25 +331,28 @@ class IntegratedGradients:
                 "--method grad-cam."
             )
 
-        def value(*tensors: Tensor) -> Tensor:
-            return cast(Tensor, self.asked({**batch, **dict(zip(streams, tensors, strict=True))}))[:, 0]
+        def score(*tensors: Tensor) -> Tensor:
+            return cast(Tensor, self.scorer({**batch, **dict(zip(streams, tensors, strict=True))}))[:, 0]
 
         inputs = tuple(streams.values())
         with torch.no_grad():
-            difference = float(value(*inputs) - value(*map(torch.zeros_like, inputs)))
-        for steps in STEPS:
-            found = attr.IntegratedGradients(value).attribute(inputs, n_steps=steps, internal_batch_size=1)
-            maps = {name: each.detach()[0].sum(1).float().cpu() for name, each in zip(streams, found, strict=True)}
-            total = sum(float(each.double().sum()) for each in maps.values())
-            if abs(total - difference) <= CLOSED * abs(difference):
+            difference = float(score(*inputs) - score(*map(torch.zeros_like, inputs)))
+        for steps in INTEGRATION_STEPS:
+            attributions = attr.IntegratedGradients(score).attribute(inputs, n_steps=steps, internal_batch_size=1)
+            maps = {
+                name: attribution.detach()[0].sum(1).float().cpu()
+                for name, attribution in zip(streams, attributions, strict=True)
+            }
+            total = sum(float(stream_map.double().sum()) for stream_map in maps.values())
+            if abs(total - difference) <= COMPLETENESS_TOLERANCE * abs(difference):
                 break
         return Attribution(maps, total, difference)
 
 
-type Method = GradCam | IntegratedGradients
-"""A way to attribute. It has a ``title``, and is ``signed`` if its maps also show evidence against the answer."""
+type AttributionMethod = GradCam | IntegratedGradients
+"""An attribution method. It has a ``title``, and is ``signed`` if its maps also show evidence against the target."""
 
-METHODS: dict[str, Callable[[Asked, ModelInfo], Method]] = {
+METHODS: dict[str, Callable[[TargetScorer, ModelInfo], AttributionMethod]] = {
     "grad-cam": GradCam,
     "integrated-gradients": IntegratedGradients,
 }

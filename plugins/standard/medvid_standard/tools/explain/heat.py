@@ -1,4 +1,4 @@
-"""The evidence for a prediction, drawn over the video: a video and a sheet of stills.
+"""Render attribution maps as heat maps over a video: an overlay video and a sheet of stills.
 
 If a model reads several inputs, such as images and optical flow, each gets its own video and sheet.
 """
@@ -14,7 +14,7 @@ import numpy.typing as npt
 import torch.nn.functional as F
 from PIL import Image
 from torch import Tensor
-from torchvision.transforms.v2 import functional as changes
+from torchvision.transforms.v2.functional import gaussian_blur
 
 from medvid.media.text import iterate_shown
 from medvid.prediction.adaptation import Adaptation
@@ -31,26 +31,27 @@ from medvid_core.tasks import Track
 
 Floats = npt.NDArray[np.float32]
 
-FOR, AGAINST = (230, 120, 0), (30, 110, 255)
+POSITIVE_COLOUR = (230, 120, 0)
+NEGATIVE_COLOUR = (30, 110, 255)
 """Orange and blue: distinguishable for colour-blind readers, and from grey."""
 
-_OPACITY = 0.8  # opacity of the strongest places
-_FAINTEST = 0.05  # fraction of full strength up to which the picture is left unchanged
-_SMOOTHED = 0.015  # standard deviation as a fraction of the picture's longer side, for maps of single pixels
-_STRONGEST = 99.5  # percentile of signed maps that is drawn at full strength: a few pixels have far larger values
-_STILLS = 6
+_MAX_OPACITY = 0.8
+_MIN_VISIBLE_STRENGTH = 0.05  # up to this fraction of full strength, the image is left unchanged
+_BLUR_SIGMA_FRACTION = 0.015  # of the image's longer side; for per-pixel maps
+_SATURATION_PERCENTILE = 99.5  # of signed maps, in which a few pixels have far larger values than all others
+_NUM_STILLS = 6
 
 
 @dataclass(frozen=True)
-class Heat:
-    """How much each place of a video supports an answer.
+class HeatMap:
+    """The attribution of each pixel of a video, with what is needed to draw it on the original frames.
 
     Attributes:
         values: float [T,h,w], in model pixels.
-        signed: whether negative values, evidence against the answer, have a meaning.
+        signed: whether negative values, evidence against the target, have a meaning.
         affine: [3,3], source → model pixel coordinates.
         source_size: height and width of the video in pixels.
-        adaptation: what was done to the video for the network. Nothing is drawn where the network saw nothing.
+        adaptation: the video's test-time normalisation. Nothing is drawn outside the region that the network saw.
     """
 
     values: Tensor
@@ -60,39 +61,41 @@ class Heat:
     adaptation: Adaptation = field(default_factory=Adaptation, kw_only=True)
 
     @functools.cached_property
-    def smooth(self) -> Tensor:
-        """The values as drawn: those of single pixels, which no eye could follow, are blurred a little."""
+    def smoothed_values(self) -> Tensor:
+        """The values to draw. Per-pixel maps are too noisy to read, so they are blurred slightly."""
         if not self.signed:
             return self.values
-        sigma = max(0.5, _SMOOTHED * max(self.values.shape[-2:]))
-        reach = 2 * round(2 * sigma) + 1
-        spread: Tensor = changes.gaussian_blur(self.values, [reach, reach], [sigma, sigma])
-        return spread
+        sigma = max(0.5, _BLUR_SIGMA_FRACTION * max(self.values.shape[-2:]))
+        kernel_size = 2 * round(2 * sigma) + 1
+        blurred: Tensor = gaussian_blur(self.values, [kernel_size, kernel_size], [sigma, sigma])
+        return blurred
 
     @functools.cached_property
-    def full(self) -> float:
+    def saturation_value(self) -> float:
         """The value that is drawn at full strength; 0 if there is nothing to draw."""
-        strengths = self.smooth.abs().numpy()
-        return float(np.percentile(strengths, _STRONGEST) if self.signed else strengths.max())
+        strengths = self.smoothed_values.abs().numpy()
+        return float(np.percentile(strengths, _SATURATION_PERCENTILE) if self.signed else strengths.max())
 
     @property
-    def frames(self) -> Floats:
+    def frame_strengths(self) -> Floats:
         """One number per frame, [T]: the sum of signed values, the largest of others."""
         flat = self.values.flatten(1)
-        found: Floats = (flat.sum(1) if self.signed else flat.amax(1)).numpy()
-        return found
+        strengths: Floats = (flat.sum(1) if self.signed else flat.amax(1)).numpy()
+        return strengths
 
-    def at(self, numbers: Sequence[int], size: tuple[int, int]) -> Floats:
+    def at(self, frame_indices: Sequence[int], size: tuple[int, int]) -> Floats:
         """Return the values to draw on some frames at a given height and width, [n,H,W], in [-1, 1]."""
-        found = np.empty((len(numbers), *size), np.float32)
-        for drawn, number in zip(found, numbers, strict=True):  # one at a time at the source's size
-            seen = FrameBlock([number], self.smooth[number, None, None], self.affine, self.source_size)
-            upright = restore_block(seen, self.adaptation)
+        heat_maps = np.empty((len(frame_indices), *size), np.float32)
+        for heat_map, frame_index in zip(heat_maps, frame_indices, strict=True):  # one at a time at the source's size
+            block = FrameBlock(
+                [frame_index], self.smoothed_values[frame_index, None, None], self.affine, self.source_size
+            )
+            upright = restore_block(block, self.adaptation)
             values = to_source(upright.probabilities, upright.affine, self.source_size)
             if size != self.source_size:
                 values = F.interpolate(values, size=size, mode="bilinear", align_corners=False)
-            drawn[:] = (values[0, 0] / (self.full or 1.0)).clamp_(-1, 1).numpy()
-        return found
+            heat_map[:] = (values[0, 0] / (self.saturation_value or 1.0)).clamp_(-1, 1).numpy()
+        return heat_maps
 
 
 def draw_heat(image: Bytes, heat: Floats) -> Bytes:
@@ -106,19 +109,23 @@ def draw_heat(image: Bytes, heat: Floats) -> Bytes:
         uint8 [H,W,3].
     """
     strength = np.abs(heat)
-    opacity = _OPACITY * (np.maximum(0, strength - _FAINTEST) / (1 - _FAINTEST)) ** 0.7
-    clear, positive, drawn = 1 - opacity, heat > 0, np.empty_like(image)
-    for channel, colours in enumerate(np.array([FOR, AGAINST], np.float32).T):
-        drawn[..., channel] = np.rint(clear * image[..., channel] + opacity * np.where(positive, *colours))
-    return drawn
+    opacity = _MAX_OPACITY * (np.maximum(0, strength - _MIN_VISIBLE_STRENGTH) / (1 - _MIN_VISIBLE_STRENGTH)) ** 0.7
+    transparency = 1 - opacity
+    is_positive = heat > 0
+    blended = np.empty_like(image)
+    for channel, colours in enumerate(np.array([POSITIVE_COLOUR, NEGATIVE_COLOUR], np.float32).T):
+        colour = np.where(is_positive, *colours)
+        blended[..., channel] = np.rint(transparency * image[..., channel] + opacity * colour)
+    return blended
 
 
-def stills_of(strengths: Floats) -> list[int]:
+def choose_stills(strengths: Floats) -> list[int]:
     """Return the frames of a sheet: equispaced, one of them moved to the strongest frame [T]."""
-    picks = [round(frame) for frame in np.linspace(0, len(strengths) - 1, min(_STILLS, len(strengths)))]
+    frame_indices = [round(frame) for frame in np.linspace(0, len(strengths) - 1, min(_NUM_STILLS, len(strengths)))]
     strongest = int(strengths.argmax())
-    picks[min(range(len(picks)), key=lambda place: abs(picks[place] - strongest))] = strongest
-    return sorted(set(picks))
+    nearest = min(range(len(frame_indices)), key=lambda position: abs(frame_indices[position] - strongest))
+    frame_indices[nearest] = strongest
+    return sorted(set(frame_indices))
 
 
 def frame_label(case: Case, number: int) -> str:
@@ -128,32 +135,38 @@ def frame_label(case: Case, number: int) -> str:
     return f"frame {index}" if math.isnan(time_s) else f"frame {index}, {time_s:.2f} s"
 
 
-def write_heat(stem: Path, case: Case, heat: Heat, words: Sequence[str], curve: str) -> None:
+def write_heat(stem: Path, case: Case, heat: HeatMap, caption_lines: Sequence[str], curve: str) -> None:
     """Write ``<stem>.webm``, every frame with its heat, and ``<stem>.png``, some frames without and with it.
 
     Args:
         stem: path without an ending.
         case: the video.
         heat: the values to draw.
-        words: text above the video and below the stills.
-        curve: what the curve of `Heat.frames` shows.
+        caption_lines: text above the video and below the stills.
+        curve: what the curve of `HeatMap.frame_strengths` shows.
 
     Raises:
         DataError: a frame cannot be read.
     """
     track = Track(
-        curve, heat.frames.astype(np.float64), None, np.full(case.frames, np.nan), (curve,), colours=(FOR, AGAINST)
+        curve,
+        heat.frame_strengths.astype(np.float64),
+        None,
+        np.full(case.frames, np.nan),
+        (curve,),
+        colours=(POSITIVE_COLOUR, NEGATIVE_COLOUR),
     )
     height, width = heat.source_size
     size = fitted_size(height, width, SHORTEST, LARGEST, case.shown_aspect)
     still_size = fitted_size(height, width, STILL_SIDE, STILL_LONGEST, case.shown_aspect)
-    above: Captions = captions_for(words, [track], size)
-    picks, stills = stills_of(heat.frames), []
+    captions: Captions = captions_for(caption_lines, [track], size)
+    still_indices = choose_stills(heat.frame_strengths)
+    stills = []
     with VideoWriter(stem.with_name(f"{stem.name}.webm"), case.fps, times_s=case.times_s) as writer:
-        for number, image in enumerate(iterate_shown(case, range(case.frames))):
-            picture = draw_heat(resize_image(image, size), heat.at([number], size)[0])
-            writer.append(np.asarray(stacked(above.at(number), Image.fromarray(picture))))
-            if number in picks:
+        for frame_index, image in enumerate(iterate_shown(case, range(case.frames))):
+            overlay = draw_heat(resize_image(image, size), heat.at([frame_index], size)[0])
+            writer.append(np.asarray(stacked(captions.at(frame_index), Image.fromarray(overlay))))
+            if frame_index in still_indices:
                 small = resize_image(image, still_size)
-                stills.append(Still(frame_label(case, number), small, resize_image(picture, still_size)))
-    with_words(strip(stills), words, [track]).save(stem.with_name(f"{stem.name}.png"))
+                stills.append(Still(frame_label(case, frame_index), small, resize_image(overlay, still_size)))
+    with_words(strip(stills), caption_lines, [track]).save(stem.with_name(f"{stem.name}.png"))

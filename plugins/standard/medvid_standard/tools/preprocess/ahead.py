@@ -1,4 +1,4 @@
-"""Prepare the videos of a data set ahead of time (``medvid-run preprocess``)."""
+"""Preprocess and cache the videos of a data set before training (``medvid-run preprocess``)."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -38,100 +38,114 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
         model: name of the model.
         data: a data set by name or path, or a video or folder of videos without annotation, as for prediction; None for
             the one of the model's recipe.
-        settings: ``key=value`` words.
-        cache: folder for the result; empty: that in ``settings``, else the user's own cache.
-        out: folder for the table and the page of what the preprocessor measures. Without a preset, only the stages that
-            measure are run: the others depend on the planned network.
+        settings: ``key=value`` overrides.
+        cache: folder for the result; empty: that in ``settings``, else the user's default cache.
+        out: folder for the table and the page of the preprocessor's measurements. Without a preset, only the steps that
+            measure are run, because the others depend on the planned network.
 
     Raises:
         ConfigError: the model uses unprepared videos, or a setting cannot be used. DataError: no video can be prepared.
     """
     plugins = registry()
-    loose = Path(data) if data is not None and is_loose(Path(data), settings) else None
-    of_loose = [word for word in settings if loose and word.startswith("dataset.")]
-    settings = [word for word in settings if word not in of_loose]
-    # what suits the model's own phantom does not suit videos from elsewhere, so another data set stands for them
-    named = "echo-phantom" if loose else data
-    request = TrainingRequest(model=model, data=named, settings=settings)
-    composed = compose(plugins, model, named, settings)
+    unlabelled_path = Path(data) if data is not None and is_loose(Path(data), settings) else None
+    unlabelled_overrides = [override for override in settings if unlabelled_path and override.startswith("dataset.")]
+    settings = [override for override in settings if override not in unlabelled_overrides]
+    # The defaults of the model's own phantom do not suit other videos, so another data set serves as a placeholder.
+    dataset_name = "echo-phantom" if unlabelled_path else data
+    request = TrainingRequest(model=model, data=dataset_name, settings=settings)
+    resolved = compose(plugins, model, dataset_name, settings)
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
     index = choice = None
-    if composed.config.prepares_videos and composed.model.candidates and request.wants_plan():
-        index = _list_videos(composed, loose, of_loose, progress)
-        candidate = composed.model.candidates[0]
-        lacking = request.try_fetching(list_downloads([candidate], request.given))
-        if choice := choose_from_videos(candidate, index.cases, request.given, lacking=lacking, only_measures=True):
+    if resolved.config.prepares_videos and resolved.model.candidates and request.wants_plan():
+        index = _list_videos(resolved, unlabelled_path, unlabelled_overrides, progress)
+        candidate = resolved.model.candidates[0]
+        missing_downloads = request.try_fetching(list_downloads([candidate], request.given))
+        if choice := choose_from_videos(
+            candidate, index.cases, request.given, lacking=missing_downloads, only_measures=True
+        ):
             progress.say(f"plan     {choice.topic}: {choice.reason}", "once")
-            composed = compose(plugins, model, named, settings, plan=Plan((choice,)))
-    streams = ("video",) if choice else composed.input_spec.streams
-    preparation = plan_preparation(plugins, composed.config.preprocess, streams)
+            resolved = compose(plugins, model, dataset_name, settings, plan=Plan((choice,)))
+    streams = ("video",) if choice else resolved.input_spec.streams
+    preparation = plan_preparation(plugins, resolved.config.preprocess, streams)
     if isinstance(preparation, Staged):
-        measuring = tuple(takewhile(lambda stage: not stage.provides, preparation.stages))
-        if measuring:
-            preparation = replace(preparation, stages=measuring if choice else preparation.stages, keeps_refused=True)
+        measuring_steps = tuple(takewhile(lambda stage: not stage.provides, preparation.stages))
+        if measuring_steps:
+            preparation = replace(
+                preparation, stages=measuring_steps if choice else preparation.stages, keeps_refused=True
+            )
     if preparation is None:
-        able = [plugins.name_of("preprocessor", spec) for spec in plugins.specs(PreprocessorSpec) if spec.prepare]
+        preprocessor_names = [
+            plugins.name_of("preprocessor", spec) for spec in plugins.specs(PreprocessorSpec) if spec.prepare
+        ]
         raise ConfigError(
-            f"Model {composed.model.name!r} takes videos as they are (preprocess=none): there is nothing to "
-            f"prepare. Preprocessors that can be chosen: {', '.join(able) or 'none is installed'}."
+            f"Model {resolved.model.name!r} takes videos as they are (preprocess=none): there is nothing to "
+            f"prepare. Preprocessors that can be chosen: {', '.join(preprocessor_names) or 'none is installed'}."
         )
-    composed.config.cache = cache or composed.config.cache
-    index = index or _list_videos(composed, loose, of_loose, progress)
+    resolved.config.cache = cache or resolved.config.cache
+    index = index or _list_videos(resolved, unlabelled_path, unlabelled_overrides, progress)
     check_processes_have_same_data(accelerator, index.cases)
     recordings = {case.case_id: video_fingerprint(case) for case in (*index.cases, *index.unlabelled)}
     if not index.outputs:
-        found = preparation.prepare(index.cases, composed.config.cache, accelerator, progress)
-        index = Index(cases=(), outputs=(), skipped={**index.skipped, **found.skipped}, paths=index.paths)
+        prepared = preparation.prepare(index.cases, resolved.config.cache, accelerator, progress)
+        index = Index(cases=(), outputs=(), skipped={**index.skipped, **prepared.skipped}, paths=index.paths)
     else:
-        index, found = prepare_index(index, composed, preparation, accelerator, progress)
-    for line in found.lines():
+        index, prepared = prepare_index(index, resolved, preparation, accelerator, progress)
+    for line in prepared.lines():
         progress.say(line)
     if index.skipped:
-        unread, unfit = len(index.skipped) - len(found.skipped), len(found.skipped)
-        progress.say(f"left out {unread + unfit} case(s): {unread} could not be read, {unfit} not be prepared")
+        num_unprepared = len(prepared.skipped)
+        num_unreadable = len(index.skipped) - num_unprepared
+        progress.say(
+            f"left out {num_unreadable + num_unprepared} case(s): {num_unreadable} could not be read, "
+            f"{num_unprepared} not be prepared"
+        )
     for line in describe_failures(index.skipped):
         progress.say(f"left out {line}")
-    progress.say(f"kept in  {found.record['cache']}")
+    progress.say(f"kept in  {prepared.record['cache']}")
     if accelerator.is_main_process:
-        _write_measurements(found, index.skipped, recordings, out, progress)
+        _write_measurements(prepared, index.skipped, recordings, out, progress)
         if index.paths and out.is_dir():
             progress.say(write_paths(out, index.paths))
 
 
-def _list_videos(composed: ResolvedConfig, loose: Path | None, of_loose: Sequence[str], progress: Progress) -> Index:
+def _list_videos(
+    resolved: ResolvedConfig, unlabelled_path: Path | None, unlabelled_overrides: Sequence[str], progress: Progress
+) -> Index:
     """Return the videos with their annotations; or without, if these cannot be used, since measuring needs none."""
-    if loose:
-        return find_loose_videos(loose, of_loose)
+    if unlabelled_path:
+        return find_loose_videos(unlabelled_path, unlabelled_overrides)
     try:
-        return index_data(composed)
+        return index_data(resolved)
     except DataError as error:
-        if not (composed.dataset.unlabelled and composed.config.data_root):
+        if not (resolved.dataset.unlabelled and resolved.config.data_root):
             raise
-        index: Index = resolve(composed.dataset.unlabelled)(
-            Path(composed.config.data_root), composed.config.dataset.config
+        index: Index = resolve(resolved.dataset.unlabelled)(
+            Path(resolved.config.data_root), resolved.config.dataset.config
         )
         progress.note(f"the videos are read without labels, which only training needs: {error}")
-        return conceal_ids(replace(index, outputs=()), Path(composed.config.data_root))
+        return conceal_ids(replace(index, outputs=()), Path(resolved.config.data_root))
 
 
 def _write_measurements(
-    found: PreparedCases, skipped: Mapping[str, str], recordings: Mapping[str, str], out: Path, progress: Progress
+    prepared: PreparedCases, skipped: Mapping[str, str], recordings: Mapping[str, str], out: Path, progress: Progress
 ) -> None:
     """Write the table, its page, and a folder for each video. Only a result for some of these videos is replaced."""
-    assessed = {name: case.assessment for name, case in sorted(found.cases.items()) if case.assessment}
-    if not any(each.measurements for each in assessed.values()):
+    assessments = {name: case.assessment for name, case in sorted(prepared.cases.items()) if case.assessment}
+    if not any(assessment.measurements for assessment in assessments.values()):
         return
     table = out / "measurements.csv"
-    earlier = read_json(table.with_suffix(".json")).get("recordings") if out.is_dir() else None
-    if out.is_file() or (table.exists() and not (earlier and set(earlier) <= set(recordings.values()))):
+    earlier_recordings = read_json(table.with_suffix(".json")).get("recordings") if out.is_dir() else None
+    if out.is_file() or (
+        table.exists() and not (earlier_recordings and set(earlier_recordings) <= set(recordings.values()))
+    ):
         raise DataError(
             f"{out} holds the measurements of other videos, or something else. Choose another --out. The prepared "
             "videos are kept."
         )
     out.mkdir(parents=True, exist_ok=True)
-    write_json(table.with_suffix(".json"), {"recordings": [recordings.get(name, "") for name in assessed]})
-    by_folder = dict(zip(safe_names(list(assessed)), assessed.values(), strict=True))
+    write_json(table.with_suffix(".json"), {"recordings": [recordings.get(name, "") for name in assessments]})
+    by_folder = dict(zip(safe_names(list(assessments)), assessments.values(), strict=True))
     with progress:
         for name in progress.track(list(by_folder), "pages"):
             write_assessment(by_folder[name], out / name)

@@ -1,10 +1,10 @@
-"""How many frames a stream has predicted, and how long they took."""
+"""Frame counts and latency statistics of a stream."""
 
 import math
 from collections import Counter
 from dataclasses import dataclass, field
 
-_BIN = 1.05
+_BIN_RATIO = 1.05
 """The factor from each bin of the histogram to the next."""
 
 
@@ -18,28 +18,28 @@ class Latency:
 
     def add(self, seconds: float) -> None:
         """Count one frame."""
-        self.counts[math.floor(math.log(max(seconds, 1e-6), _BIN))] += 1
+        self.counts[math.floor(math.log(max(seconds, 1e-6), _BIN_RATIO))] += 1
         self.total_s += seconds
         self.longest_s = max(self.longest_s, seconds)
 
-    def quantile_s(self, share: float) -> float:
-        """Return the seconds that this share of the frames does not exceed, to a twentieth; NaN without frames."""
-        missing = share * self.counts.total()
-        for place, count in sorted(self.counts.items()):
-            missing -= count
-            if missing <= 0:
-                return min(_BIN ** (place + 1), self.longest_s)
+    def quantile_s(self, fraction: float) -> float:
+        """Return a quantile of the times in seconds, accurate to 5 %; NaN if there are no frames."""
+        remaining = fraction * self.counts.total()
+        for bin_index, count in sorted(self.counts.items()):
+            remaining -= count
+            if remaining <= 0:
+                return min(_BIN_RATIO ** (bin_index + 1), self.longest_s)
         return math.nan
 
     def describe(self) -> str:
-        """Return the usual and the longest time in words."""
-        median, most, longest = (f"{1e3 * self.quantile_s(share):.2f} ms" for share in (0.5, 0.95, 1))
-        return f"median {median}, 95 % within {most}, longest {longest}"
+        """Return the median, the 95th percentile and the maximum as text."""
+        median, p95, longest = (f"{1e3 * self.quantile_s(fraction):.2f} ms" for fraction in (0.5, 0.95, 1))
+        return f"median {median}, 95 % within {p95}, longest {longest}"
 
 
 @dataclass
 class StreamResult:
-    """The figures of a stream.
+    """The frame counts and timing statistics of a stream.
 
     Attributes:
         frames: received.
@@ -60,8 +60,8 @@ class StreamResult:
     latency: Latency = field(default_factory=Latency)
 
     def summarise(self) -> dict[str, float]:
-        """Return the figures of at least one prediction as plain data, with times in milliseconds."""
-        found: dict[str, float] = {
+        """Return the statistics as plain data, with times in milliseconds. At least one frame must be predicted."""
+        summary: dict[str, float] = {
             "frames": self.frames,
             "predicted": self.predicted,
             "dropped": self.dropped,
@@ -72,14 +72,14 @@ class StreamResult:
         for name, times in (("work", self.work), ("latency", self.latency)):
             quantiles = {"median": times.quantile_s(0.5), "p95": times.quantile_s(0.95), "max": times.longest_s}
             seconds = {"mean": times.total_s / self.predicted, **quantiles}
-            found |= {f"{name}_ms_{which}": round(1e3 * value, 3) for which, value in seconds.items()}
-        return found
+            summary |= {f"{name}_ms_{statistic}": round(1e3 * value, 3) for statistic, value in seconds.items()}
+        return summary
 
     def describe(self) -> list[str]:
         """Return them as lines for the console."""
-        left_out = f"{self.dropped} dropped, {self.skipped} skipped"
+        unpredicted = f"{self.dropped} dropped, {self.skipped} skipped"
         return [
-            f"frames   {self.predicted} predicted of {self.frames}, {left_out}; "
+            f"frames   {self.predicted} predicted of {self.frames}, {unpredicted}; "
             f"{self.predicted / self.seconds:.2f} per second",
             f"work     {self.work.describe()}",
             f"latency  {self.latency.describe()}",

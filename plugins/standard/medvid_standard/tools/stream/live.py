@@ -31,19 +31,19 @@ from medvid_standard.datasets.media import holds_dicom_cines, locate
 from medvid_standard.datasets.recordings import drop_other_streams, find_recordings
 from medvid_standard.datasets.timed_frames import UnclearTimesError
 
-POLL_S = 0.02
+POLL_INTERVAL_S = 0.02
 """Seconds between two checks of a folder."""
 
-LIST_S = 0.2
+LISTING_INTERVAL_S = 0.2
 """Seconds to wait for the frame with the next number before the folder is listed for one with another name."""
 
-BATCH = 4096
+MAX_NAMES_PER_LISTING = 4096
 """Number of names kept from one listing."""
 
-STEADY = 8
+MIN_CONSECUTIVE_FRAMES = 8
 """After this many frames in a row with rising numbers, the next one is looked up by its name."""
 
-_NUMBER = re.compile(r"(.*?)([0-9]+)(\.[^.]+)")
+_NUMBERED_NAME = re.compile(r"(.*?)([0-9]+)(\.[^.]+)")
 
 
 def live_frames(path: str, device_format: str | None = None, idle_s: float = 5.0) -> Iterator[LiveFrame]:
@@ -66,10 +66,10 @@ def live_frames(path: str, device_format: str | None = None, idle_s: float = 5.0
     elif cine := open_cine(Path(path), black_out=True):
         yield from play_cine(cine)
     elif Path(path).is_dir():
-        yield from _folder(Path(path), idle_s)
+        yield from _watch_folder(Path(path), idle_s)
     else:
         fps = video.probe_fps(path)
-        yield from (LiveFrame(number, *frame, fps) for number, frame in enumerate(video.iterate(path)))
+        yield from (LiveFrame(frame_index, *frame, fps) for frame_index, frame in enumerate(video.iterate(path)))
 
 
 def open_cine(path: Path, black_out: bool) -> Case | None:
@@ -82,78 +82,89 @@ def open_cine(path: Path, black_out: bool) -> Case | None:
 
 def play_cine(cine: Case) -> Iterator[LiveFrame]:
     """Yield the frames of a cine. DataError: one cannot be read."""
-    for number in range(cine.frames):
-        time_s = cine.times_s[number] if cine.times_s else number / cine.fps if cine.fps else None
-        yield LiveFrame(number, read_images(cine.streams["video"], [number])[0], time_s, cine.fps)
+    for frame_index in range(cine.frames):
+        if cine.times_s:
+            time_s: float | None = cine.times_s[frame_index]
+        else:
+            time_s = frame_index / cine.fps if cine.fps else None
+        yield LiveFrame(frame_index, read_images(cine.streams["video"], [frame_index])[0], time_s, cine.fps)
 
 
 def _decoded(path: str, device_format: str | None) -> Iterator[LiveFrame]:
     """Frames of a device or an address."""
-    what = f"The device {path} ({device_format})" if device_format else f"The video {path}"
+    source_name = f"The device {path} ({device_format})" if device_format else f"The video {path}"
     try:
         container = av.open(path, format=device_format, options=decoder_limits())
     except (av.error.FFmpegError, OSError, ValueError) as error:
         raise DataError(
-            f"{what} cannot be opened ({error}). Check its name, and with a device --device-format."
+            f"{source_name} cannot be opened ({error}). Check its name, and with a device --device-format."
         ) from error
-    number = 0
+    frame_index = 0
     with container:
-        stream = live_stream(container, what)
+        stream = live_stream(container, source_name)
         reformatter = VideoReformatter()
         try:
             for frame in container.decode(stream):
                 if frame.is_corrupt:
-                    raise DataError(f"{what} is damaged at frame {number}; all frames before it are predicted.")
-                yield LiveFrame(number, video.upright(frame, reformatter, what), frame.time)
-                number += 1
+                    raise DataError(
+                        f"{source_name} is damaged at frame {frame_index}; all frames before it are predicted."
+                    )
+                yield LiveFrame(frame_index, video.upright(frame, reformatter, source_name), frame.time)
+                frame_index += 1
         except MemoryError:
             raise
         except (av.error.FFmpegError, OSError) as error:
             raise DataError(
-                f"{what} broke off at frame {number} ({error}); all frames before it are predicted."
+                f"{source_name} broke off at frame {frame_index} ({error}); all frames before it are predicted."
             ) from error
-    if not number:
-        raise DataError(f"{what} holds no frames.")
+    if not frame_index:
+        raise DataError(f"{source_name} holds no frames.")
 
 
-def _folder(folder: Path, idle_s: float) -> Iterator[LiveFrame]:
+def _watch_folder(folder: Path, idle_s: float) -> Iterator[LiveFrame]:
     """Frames of a folder in `frame_order`, each as soon as it is complete; names must be added in ascending order.
 
     Listing a folder takes longer the more files it contains. Therefore, while frames arrive with rising numbers, the
     next one is looked up by its name.
     """
-    taken = steady = 0
-    last = ""
-    changed = listed = time.monotonic()
+    num_read = num_consecutive = 0
+    last_name = ""
+    last_frame_time = last_listing_time = time.monotonic()
     while True:
-        following = _following(last)
+        next_name = _increment_name(last_name)
         now = time.monotonic()
-        if steady >= STEADY and (folder / following).exists():
-            names, newest = [following], "" if (folder / _following(following)).exists() else following
-        elif steady >= STEADY and now - max(changed, listed) <= min(LIST_S, idle_s):
-            time.sleep(POLL_S)
+        if num_consecutive >= MIN_CONSECUTIVE_FRAMES and (folder / next_name).exists():
+            names = [next_name]
+            newest = "" if (folder / _increment_name(next_name)).exists() else next_name
+        elif num_consecutive >= MIN_CONSECUTIVE_FRAMES and now - max(last_frame_time, last_listing_time) <= min(
+            LISTING_INTERVAL_S, idle_s
+        ):
+            time.sleep(POLL_INTERVAL_S)
             continue
         else:
-            names, newest = _later_names(folder, last, taken)
-            listed = now
-        before = taken
+            names, newest = _list_new_images(folder, last_name, num_read)
+            last_listing_time = now
+        num_read_before = num_read
         for name in names:
-            image = _whole_image(folder / name, certain=name != newest or time.monotonic() - changed > idle_s)
+            is_finished = name != newest or time.monotonic() - last_frame_time > idle_s
+            image = _read_complete_image(folder / name, must_be_complete=is_finished)
             if image is None:
                 break
-            yield LiveFrame(taken, image, None)
-            steady = steady + 1 if name == _following(last) else 0
-            last, taken, changed = name, taken + 1, time.monotonic()
-        if taken == before:
-            if now - changed > idle_s:
+            yield LiveFrame(num_read, image, None)
+            num_consecutive = num_consecutive + 1 if name == _increment_name(last_name) else 0
+            last_name = name
+            num_read += 1
+            last_frame_time = time.monotonic()
+        if num_read == num_read_before:
+            if now - last_frame_time > idle_s:
                 break
-            time.sleep(POLL_S)
-    if not taken:
+            time.sleep(POLL_INTERVAL_S)
+    if not num_read:
         raise DataError(f"{folder} holds no image ({', '.join(SUFFIXES)}), and none came for {idle_s:g} seconds.")
 
 
-def _later_names(folder: Path, last: str, taken: int) -> tuple[list[str], str]:
-    """Return the next images by name after the last one taken, in their order, and the last one found.
+def _list_new_images(folder: Path, last_name: str, num_read: int) -> tuple[list[str], str]:
+    """Return the names of the images that follow ``last_name``, in order, and the name of the newest image.
 
     Raises:
         DataError: there are more files before it than were taken: one came late. Or they are not one sequence.
@@ -161,28 +172,28 @@ def _later_names(folder: Path, last: str, taken: int) -> tuple[list[str], str]:
     with os.scandir(folder) as entries:
         images = {entry.name for entry in entries if entry.name.lower().endswith(SUFFIXES) and entry.name[0] != "."}
     images = {name for name in images if "fan." not in name or not is_fan_mask(Path(name))}
-    names = frame_order(sorted(images | ({last} if last else set()), key=natural_key))
+    names = frame_order(sorted(images | ({last_name} if last_name else set()), key=natural_key))
     frames = {path.name for path in drop_other_streams([folder / name for name in names])}
-    names = [name for name in names if name in frames or name == last]
+    names = [name for name in names if name in frames or name == last_name]
     numbered = [folder / name for name in names if any(map(str.isdigit, name))]
-    if not last:
+    if not last_name:
         _require_one_recording(numbered)
         order_notes(list(map(str, numbered)))
-    elif names[-1] != last:
+    elif names[-1] != last_name:
         with suppress(UnclearTimesError):  # a clock that has just filled another minute
             _require_one_recording(numbered)
-    earlier = names.index(last) + 1 if last else 0
-    found = names[earlier:]
-    if earlier > taken:
+    num_earlier = names.index(last_name) + 1 if last_name else 0
+    new_names = names[num_earlier:]
+    if num_earlier > num_read:
         raise DataError(
-            f"A file was added to {folder} after {last} was taken, but comes before it by name. A stream only "
+            f"A file was added to {folder} after {last_name} was taken, but comes before it by name. A stream only "
             "goes forward: number the files in the order in which they are written."
         )
-    return found[:BATCH], found[-1] if found else ""
+    return new_names[:MAX_NAMES_PER_LISTING], new_names[-1] if new_names else ""
 
 
 def _require_one_recording(paths: list[Path]) -> None:
-    """Refuse the frames of several recordings, since a stream would carry what it has seen across the cuts."""
+    """Reject frames of several recordings, since the model would carry its state across the cuts."""
     recordings = find_recordings(paths)
     if len(recordings) > 1:
         raise DataError(
@@ -191,22 +202,22 @@ def _require_one_recording(paths: list[Path]) -> None:
         )
 
 
-def _following(name: str) -> str:
+def _increment_name(name: str) -> str:
     """The name with the next number, ``frame_0010.png`` after ``frame_0009.png``; empty if there is no number."""
-    match = _NUMBER.fullmatch(name)
+    match = _NUMBERED_NAME.fullmatch(name)
     return f"{match[1]}{int(match[2]) + 1:0{len(match[2])}}{match[3]}" if match else ""
 
 
-def _whole_image(path: Path, certain: bool) -> Array | None:
+def _read_complete_image(path: Path, must_be_complete: bool) -> Array | None:
     """Read an image; None if it is still being written.
 
     Args:
         path: the file.
-        certain: whether it must be complete by now.
+        must_be_complete: whether it must be complete by now.
     """
     try:
         return np.array(read_image(str(path)))  # a copy: Pillow's own array is read-only, about which PyTorch warns
     except DataError:
-        if certain:
+        if must_be_complete:
             raise
         return None

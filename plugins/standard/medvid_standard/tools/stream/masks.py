@@ -18,36 +18,37 @@ from medvid_core.arrays import Array
 from medvid_core.io.tables import write_lines
 from medvid_core.specs import OutputSpec
 
-MASKS, OVERLAY = "masks", "overlay.webm"
+MASK_FOLDER = "masks"
+OVERLAY = "overlay.webm"
 
-_LONGEST_SIDE = 640
+_MAX_OVERLAY_SIDE = 640
 """A larger overlay would take longer to encode than a network takes to segment the frame."""
 
-_SEARCHED = 50
-"""One in so many frames is searched for text."""
+_TEXT_SEARCH_INTERVAL = 50
+"""Every so many frames, one is searched for burned-in text, which is blacked out in the overlay."""
 
 
 @contextmanager
 def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFrame], None]]:
     """Yield a function that writes an analysed frame's mask at once. The overlay is complete when the block ends."""
-    (folder / MASKS).mkdir(parents=True)
-    searched = deque[Array](maxlen=2)
+    (folder / MASK_FOLDER).mkdir(parents=True)
+    searched_images = deque[Array](maxlen=2)
     text = Text()
-    first: LiveFrame | None = None  # it waits for the second frame, which tells the frame rate
+    first: LiveFrame | None = None  # drawn only when the second frame arrives, which determines the frame rate
 
     def draw(frame: LiveFrame, first: LiveFrame) -> None:
         height, width = first.image.shape[:2]
-        image = resize_image(frame.image, fitted_size(height, width, SHORTEST, _LONGEST_SIDE))
+        image = resize_image(frame.image, fitted_size(height, width, SHORTEST, _MAX_OVERLAY_SIDE))
         overlay.append(with_prediction(image, frame.answers[output.name].numpy(), len(output.classes)))
 
     def record(frame: LiveFrame) -> None:
         nonlocal text, first
-        unfinished = folder / MASKS / ".next.png"  # a program that watches the folder never reads half a file
+        unfinished = folder / MASK_FOLDER / ".next.png"  # a program that watches the folder never reads half a file
         save_mask(frame.answers[output.name].numpy(), unfinished, output.classes)
-        unfinished.replace(folder / MASKS / f"{frame.number:06}.png")
-        if first is None or overlay.frames % _SEARCHED == _SEARCHED - 1:
-            searched.appendleft(frame.image.copy())
-            text = Text.find(list(searched))
+        unfinished.replace(folder / MASK_FOLDER / f"{frame.number:06}.png")
+        if first is None or overlay.frames % _TEXT_SEARCH_INTERVAL == _TEXT_SEARCH_INTERVAL - 1:
+            searched_images.appendleft(frame.image.copy())
+            text = Text.find(list(searched_images))
         frame = replace(frame, image=text.black_out(frame.image))
         if first is None:
             first = frame
@@ -69,13 +70,13 @@ def record_lesions(file: IO[str], output: OutputSpec) -> Iterator[Callable[[Live
     """Yield a function that writes the row of each lesion as soon as it has gone. The others follow at the end."""
     columns = Lesion.list_columns(output)
     write_lines(file, [columns])
-    followed: list[Lesion] = []
+    tracked_lesions: list[Lesion] = []
 
     def update(present: Sequence[Lesion]) -> None:
         numbers = {lesion.number for lesion in present}
-        write_lines(file, (map(lesion.row.get, columns) for lesion in followed if lesion.number not in numbers))
+        write_lines(file, (map(lesion.row.get, columns) for lesion in tracked_lesions if lesion.number not in numbers))
         file.flush()
-        followed[:] = present
+        tracked_lesions[:] = present
 
     try:
         yield lambda frame: update(frame.lesions)

@@ -42,10 +42,11 @@ from medvid_core.tasks import ends, masks_of, task_of
 from medvid_standard.datasets.media import locate
 from medvid_standard.tools.stream.figures import StreamResult
 from medvid_standard.tools.stream.live import live_frames, open_cine, play_cine
-from medvid_standard.tools.stream.masks import MASKS, OVERLAY, record_lesions, record_masks
+from medvid_standard.tools.stream.masks import MASK_FOLDER, OVERLAY, record_lesions, record_masks
 from medvid_standard.tools.stream.streamer import Streamer as Streamer
 
-TABLE, FIGURES = "stream.csv", "latency.json"
+TABLE_FILE = "stream.csv"
+LATENCY_FILE = "latency.json"
 
 Row = dict[str, Any]
 
@@ -57,8 +58,8 @@ def predict_stream(
     *,
     device_format: str | None = None,
     drop: bool = False,
-    waiting: int = 8,
-    most: int | None = None,
+    queue_size: int = 8,
+    max_frames: int | None = None,
     idle_s: float = 5.0,
     adapt: bool | None = None,
     precision: str = "float32",
@@ -69,37 +70,48 @@ def predict_stream(
 
     Raises:
         ConfigError: the model cannot stream, or a setting cannot be used. DataError: the source cannot be read, or
-            breaks off: the frames before that are predicted, and the figures are written.
+            breaks off: the frames before that are predicted, and the timing statistics are written.
     """
-    if waiting < 1 or (most is not None and most < 1):
+    if queue_size < 1 or (max_frames is not None and max_frames < 1):
         raise ConfigError("--queue and --frames must be at least 1.")
     predictor = Predictor.load(model_or_run, progress=True, precision=precision)
     if predictor.loaded and (runs := predictor.loaded.runs):
         raise ConfigError(f"A stream is predicted by one model, not by several. Name one run: {quoted(runs[0])}.")
     streamer = Streamer(predictor.model, predictor.device, adapt=adapt)
     predictor.announce(SO_FAR)
-    if masks := masks_of(predictor.info.outputs):
-        areas = [f"area/{name}" for name in masks.mask_classes[1:]]
+    if mask_output := masks_of(predictor.info.outputs):
+        areas = [f"area/{name}" for name in mask_output.mask_classes[1:]]
         predictor.say("note", warn_of_measurements(predictor.info.agreement, areas))
     predictor.say("note", list(streamer.list_notes()))
 
     is_stored = device_format is None and (Path(path).is_file() or Path(path).is_dir())  # unlike a pipe or a device
     if is_stored and (video := open_cine(Path(path), streamer.info.black_out)):
-        frames = play_cine(_read_as_in_training(streamer, video, predictor))
+        frames = play_cine(_normalise_cine(streamer, video, predictor))
     else:
         frames = live_frames(path, device_format, idle_s)
-        video = _probe_video(Path(path)) if is_stored and masks and masks.lesions else None
+        video = _probe_video(Path(path)) if is_stored and mask_output and mask_output.lesions else None
     streamer.warm_up()
     streamer.begin(lambda remark: predictor.say(remark.kind, [remark.text]), video)
 
     folder = Path(out)
     console = _Console(predictor.info, predictor.progress)
     result = StreamResult()
-    table = folder / TABLE
-    with _remove_after_mishap(folder) if is_stored else nullcontext():  # what a camera showed cannot be read again
+    table = folder / TABLE_FILE
+    with (
+        _remove_outputs_on_failure(folder) if is_stored else nullcontext()
+    ):  # what a camera showed cannot be read again
         try:
             with predictor.progress:
-                stream(streamer, frames, table, result, drop=drop, waiting=waiting, most=most, show=console.show)
+                stream(
+                    streamer,
+                    frames,
+                    table,
+                    result,
+                    drop=drop,
+                    waiting=queue_size,
+                    max_frames=max_frames,
+                    show=console.show,
+                )
         except DataError:
             console.finish(result, folder)
             raise
@@ -107,19 +119,26 @@ def predict_stream(
 
 
 @contextmanager
-def _remove_after_mishap(folder: Path) -> Iterator[None]:
+def _remove_outputs_on_failure(folder: Path) -> Iterator[None]:
     """Remove what was written before the disk or the memory ran out, so that the command can be repeated."""
-    new = [folder / name for name in (TABLE, FIGURES, MASKS, OVERLAY, Lesion.TABLE) if not (folder / name).exists()]
+    new_paths = [
+        folder / name
+        for name in (TABLE_FILE, LATENCY_FILE, MASK_FOLDER, OVERLAY, Lesion.TABLE)
+        if not (folder / name).exists()
+    ]
     try:
         yield
     except OSError, MemoryError:
-        for written in filter(Path.exists, new):
-            (shutil.rmtree if written.is_dir() else Path.unlink)(written)
+        for path in filter(Path.exists, new_paths):
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
         raise
 
 
-def _read_as_in_training(streamer: Streamer, cine: Case, predictor: Predictor) -> Case:
-    """Return a cine with the model's scale and orientation, and keep the streamer from scaling it again."""
+def _normalise_cine(streamer: Streamer, cine: Case, predictor: Predictor) -> Case:
+    """Return a cine with the intensity scale and orientation of the training data; turn off the streamer's scaling."""
     info = streamer.info
     adapts = info.adapts(streamer.clip.adapt)
     keeps_pixels = any(output.task in ("points", "segmentation") for output in info.outputs)  # those of the file
@@ -148,7 +167,7 @@ def stream(
     *,
     drop: bool = False,
     waiting: int = 8,
-    most: int | None = None,
+    max_frames: int | None = None,
     show: Callable[[LiveFrame, Row], None] = lambda frame, row: None,
 ) -> StreamResult:
     """Predict frame by frame, and write a line of CSV as soon as each is done.
@@ -160,33 +179,37 @@ def stream(
         streamer: the model.
         frames: in the order they arrive.
         path: the table to write: frame, time_s, the predictions and decisions, work_ms, latency_ms, cautions.
-        result: receives the figures, which are then available even if the source breaks off.
+        result: receives the statistics, which are then available even if the source breaks off.
         drop: drop the oldest waiting frame if the queue is full, instead of making the source wait.
         waiting: length of the queue, in frames.
-        most: stop after so many predictions.
+        max_frames: stop after so many predictions.
         show: called with each analysed frame and its line.
 
     Returns:
-        The figures, even if the stream was interrupted by Ctrl-C.
+        The frame counts and timing statistics, even if the stream was interrupted by Ctrl-C.
 
     Raises:
         DataError: the table already exists; or a frame could not be read: all frames before it are predicted and
             written.
     """
-    masks = masks_of(streamer.info.outputs)
-    for taken in filter(Path.exists, [path, *map(path.with_name, (MASKS, OVERLAY, Lesion.TABLE) if masks else ())]):
-        raise DataError(f"{taken} is there already. Choose another --out.")
+    mask_output = masks_of(streamer.info.outputs)
+    output_paths = [path]
+    if mask_output:
+        output_paths += [path.with_name(name) for name in (MASK_FOLDER, OVERLAY, Lesion.TABLE)]
+    for output_path in output_paths:
+        if output_path.exists():
+            raise DataError(f"{output_path} is there already. Choose another --out.")
     if path.parent.exists() and not path.parent.is_dir():
         raise DataError(f"{path.parent} is a file; it must be a folder. Choose another --out.")
     result = result or StreamResult()
     arrivals = (replace(frame, arrived_s=time.perf_counter()) for frame in frames)
-    intake = _Intake(streamer.admit(arrivals), waiting, drop)
+    intake = _FrameReader(streamer.admit(arrivals), waiting, drop)
     intake.start()
     started_s = time.perf_counter()
     with ExitStack() as files:
         write = None
         try:
-            for admitted in itertools.islice(intake, most):
+            for admitted in itertools.islice(intake, max_frames):
                 begun_s = time.perf_counter()
                 frame = streamer.analyse(admitted)
                 row = _tabulate(streamer, frame)
@@ -195,7 +218,7 @@ def stream(
                 row |= {"work_ms": round(1e3 * work_s, 3), "latency_ms": round(1e3 * latency_s, 3)}
                 if frame.cautions is not None:
                     row["cautions"] = frame.cautions
-                write = write or _open_files(files, path, list(row), masks)
+                write = write or _open_files(files, path, list(row), mask_output)
                 write(frame, row)
                 result.work.add(work_s)
                 result.latency.add(latency_s)
@@ -208,28 +231,28 @@ def stream(
             result.seconds = time.perf_counter() - started_s
             result.dropped = intake.dropped
             result.skipped = streamer.pacer.skipped
-            result.frames = intake.taken + result.skipped
+            result.frames = intake.num_received + result.skipped
     if intake.error is not None:
         raise intake.error
     return result
 
 
-class _Intake(threading.Thread):
-    """Takes in frames, and puts them into the queue ``waiting``. Iterating takes them out, until the source ends."""
+class _FrameReader(threading.Thread):
+    """A producer thread that reads frames into a bounded queue. Iterating yields them until the source ends."""
 
     def __init__(self, frames: Iterator[LiveFrame], length: int, drop: bool) -> None:
         super().__init__(daemon=True, name="medvid-intake")
         self._frames = frames
         self._drop = drop
         self.waiting = queue.Queue[LiveFrame](length)
-        self.taken = 0
+        self.num_received = 0
         self.dropped = 0
         self.error: BaseException | None = None
 
     def run(self) -> None:
         try:
             for frame in self._frames:
-                self.taken += 1
+                self.num_received += 1
                 if self._drop and self.waiting.full():
                     with suppress(queue.Empty):
                         self.waiting.get_nowait()
@@ -248,30 +271,30 @@ class _Intake(threading.Thread):
 
 
 def _tabulate(streamer: Streamer, frame: LiveFrame) -> Row:
-    """Return the answers for a frame as columns: ``<output>/<class>``, or ``<output>`` for one number."""
-    found = frame.answers
+    """Return the predictions for a frame as columns: ``<output>/<class>``, or ``<output>`` for one number."""
+    predictions = frame.answers
     row: Row = {"frame": frame.number, "time_s": "" if frame.time_s is None else round(frame.time_s, 6)}
     for output in streamer.info.outputs:
         if task_of(output).belongs_to == "pixel":
-            row |= {f"area_pixels/{name}": area for name, area in streamer.measure_areas(found).items()}
+            row |= {f"area_pixels/{name}": area for name, area in streamer.measure_areas(predictions).items()}
             continue
-        numbers = found[output.name].reshape(-1).tolist()
+        numbers = predictions[output.name].reshape(-1).tolist()
         names = [f"{output.name}/{label}" for label in task_of(output).labels(output)]
         row |= zip(names if len(numbers) > 1 else [output.name], numbers, strict=True)
-        if output.name + ALARM in found:
-            row[f"alarm/{output.name}"] = int(found[output.name + ALARM])
+        if output.name + ALARM in predictions:
+            row[f"alarm/{output.name}"] = int(predictions[output.name + ALARM])
         for kind, suffix in (("weighted", WEIGHTED), ("confidence", CONFIDENCE)):
-            if (values := found.get(output.name + suffix)) is not None:
+            if (values := predictions.get(output.name + suffix)) is not None:
                 names = [f"{kind}/{output.name}/{name}" for name in output.classes]
                 row |= zip(names, values.flatten().tolist(), strict=True)
-    for decision in Decision.all_for(streamer.info, found):
+    for decision in Decision.all_for(streamer.info, predictions):
         row |= decision.columns
     measured = [name for output in streamer.info.outputs if output.task == "regression" for name in ends(output)]
     return row | {f"withheld/{name}": frame.withheld.get(name, "") for name in (*measured, *frame.withheld)}
 
 
 def _open_files(
-    files: ExitStack, path: Path, columns: list[str], masks: OutputSpec | None
+    files: ExitStack, path: Path, columns: list[str], mask_output: OutputSpec | None
 ) -> Callable[[LiveFrame, Row], None]:
     """Create the files of a stream, and return a function that writes an analysed frame into them."""
 
@@ -284,9 +307,9 @@ def _open_files(
     path.parent.mkdir(parents=True, exist_ok=True)
     table = create(path)
     write_lines(table, [columns])
-    recorders = [files.enter_context(record_masks(path.parent, masks))] if masks else []
-    if masks and masks.lesions:
-        recorders.append(files.enter_context(record_lesions(create(path.with_name(Lesion.TABLE)), masks)))
+    recorders = [files.enter_context(record_masks(path.parent, mask_output))] if mask_output else []
+    if mask_output and mask_output.lesions:
+        recorders.append(files.enter_context(record_lesions(create(path.with_name(Lesion.TABLE)), mask_output)))
 
     def write(frame: LiveFrame, row: Row) -> None:
         for record in recorders:
@@ -298,7 +321,7 @@ def _open_files(
 
 
 class _Console:
-    """Shows the latest answers, each lesion and alarm as it begins, and the figures at the end."""
+    """Prints the latest predictions, each lesion and alarm as it begins, and the statistics at the end."""
 
     def __init__(self, info: ModelInfo, progress: Progress) -> None:
         self._info = info
@@ -307,25 +330,27 @@ class _Console:
         self._lesion_count = 0
 
     def show(self, frame: LiveFrame, row: Row) -> None:
-        when = f"at frame {frame.number}" + ("" if frame.time_s is None else f" ({frame.time_s:.2f} s)")
-        for lesion in (each for each in frame.lesions if each.start_frame == frame.number):
-            self._lesion_count += 1
-            self._progress.say(f"found    {lesion.name} {when}, with confidence {lesion.confidence:.3f}")
+        time_text = f"at frame {frame.number}" + ("" if frame.time_s is None else f" ({frame.time_s:.2f} s)")
+        for lesion in frame.lesions:
+            if lesion.start_frame == frame.number:
+                self._lesion_count += 1
+                self._progress.say(f"found    {lesion.name} {time_text}, with confidence {lesion.confidence:.3f}")
         for name in self._info.alarms:
-            if (is_on := row.get(f"alarm/{name}", 0)) != self._previous.get(f"alarm/{name}", 0):
-                self._progress.say(f"alarm    {name} {'begins' if is_on else 'ends'} {when}")
+            is_on = row.get(f"alarm/{name}", 0)
+            if is_on != self._previous.get(f"alarm/{name}", 0):
+                self._progress.say(f"alarm    {name} {'begins' if is_on else 'ends'} {time_text}")
         self._previous = row
         self._progress.live(_describe_row(row, self._info.outputs))
 
     def finish(self, result: StreamResult, folder: Path) -> None:
         if not result.predicted:
             return
-        write_json(folder / FIGURES, result.summarise())
+        write_json(folder / LATENCY_FILE, result.summarise())
         for line in result.describe():
             self._progress.say(line)
         masks = masks_of(self._info.outputs)
-        beside = f", with {MASKS} and {OVERLAY} beside it" if masks else ""
-        self._progress.say(f"wrote    {folder / TABLE}{beside}")
+        beside = f", with {MASK_FOLDER} and {OVERLAY} beside it" if masks else ""
+        self._progress.say(f"wrote    {folder / TABLE_FILE}{beside}")
         if masks and masks.lesions:
             self._progress.say(f"listed   {counted(self._lesion_count, 'lesion')} in {folder / Lesion.TABLE}")
 
@@ -333,12 +358,12 @@ class _Console:
 def _describe_row(row: Mapping[str, Any], outputs: Iterable[OutputSpec]) -> str:
     """Describe one frame in a few words, beginning with its present class."""
     numbers = {name: value for name, value in row.items() if isinstance(value, float) and name != "time_s"}
-    shown = []
+    entries = []
     for output in outputs:
         if output.task == "frame_classification" and len(output.classes) > 1:
-            probability, present = max((numbers.pop(f"{output.name}/{name}"), name) for name in output.classes)
-            shown.append(f"{output.name} {present} ({probability:.2f})")
+            probability, likeliest_class = max((numbers.pop(f"{output.name}/{name}"), name) for name in output.classes)
+            entries.append(f"{output.name} {likeliest_class} ({probability:.2f})")
     for name, value in numbers.items():
         if not name.startswith("threshold/"):
-            shown.append(f"{name} withheld" if row.get(f"withheld/{name}") else f"{name} {value:.3f}")
-    return f"frame {row['frame']}: {', '.join(shown[:6])}"
+            entries.append(f"{name} withheld" if row.get(f"withheld/{name}") else f"{name} {value:.3f}")
+    return f"frame {row['frame']}: {', '.join(entries[:6])}"

@@ -1,4 +1,4 @@
-"""Feed the pipeline with one frame after another."""
+"""Online inference: pass one frame at a time through the prediction pipeline."""
 
 import itertools
 from collections.abc import Iterator, Mapping
@@ -33,13 +33,13 @@ from medvid_core.tasks import masks_of, without_masks
 class Streamer:
     """A causal model and the state of one stream.
 
-    A segmenter that is not causal, but has learnt from single frames, segments each frame alone.
+    A segmenter that is not causal, but was trained on single frames, segments each frame independently.
 
     Args:
         model: made by medvid, in evaluation mode.
         device: where it runs.
         trained: whether the model may change its scan backend if that is missing here; see `Predictor.load`.
-        adapt: ``clip.adapt``. `push` chooses the adaptation anew for each stretch of the stream.
+        adapt: ``clip.adapt``, test-time normalisation. `push` estimates it anew for each segment of the stream.
 
     Raises:
         ConfigError: the model cannot stream: its architecture does not support it, it looks ahead, or it needs streams
@@ -61,21 +61,21 @@ class Streamer:
         self.begin(lambda remark: None)
 
     def begin(self, say: Say, video: Case | None = None) -> None:
-        """Start a new stream, whose remarks go to ``say``. A ``video`` tells the size of its pixels."""
+        """Start a new stream, whose warnings and notes are passed to ``say``. ``video`` provides the pixel spacing."""
         abilities = replace(self._abilities, other_info=self.info)
         windows = Windows(ClipPlan(self.clip, self.info.clip), 1, self.predictor.device)
-        pacer, *later = build_pipeline(abilities, self.info.outputs, windows, video, live=say).stages
+        pacer, *later_steps = build_pipeline(abilities, self.info.outputs, windows, video, live=say).stages
         assert isinstance(pacer, Pacer)
         self.pacer = pacer  # the command runs it in another thread, so that skipped frames never wait in its queue
-        self._later_stages = Pipeline[LiveFrame](later)
+        self._later_stages = Pipeline[LiveFrame](later_steps)
         self._frame_numbers = itertools.count()
-        self._answers: dict[str, Tensor] = {}
+        self._predictions: dict[str, Tensor] = {}
         self.withheld = Withheld.for_model(abilities.model)
         self.lesions: list[Lesion] = []
 
     @property
     def state(self) -> Any:
-        """What the network remembers of the first pass."""
+        """The network's recurrent state in the first pass."""
         (runner,) = (stage for stage in self._later_stages.stages if isinstance(stage, LiveRunner))
         return runner.passes.states.get(0)
 
@@ -99,7 +99,7 @@ class Streamer:
     def push(self, image: Array, time_s: float | None = None) -> dict[str, Tensor]:
         """Take one frame and return the prediction.
 
-        Give it every frame: it keeps the model's pace itself, and repeats its answer for a frame that it skips.
+        Pass every frame: the streamer subsamples to the model's rate, and repeats its prediction for skipped frames.
 
         Args:
             image: uint8 [H,W,3].
@@ -108,19 +108,19 @@ class Streamer:
         Returns:
             By output, on the CPU: for outputs with a value per frame, that of this frame; for the others, that of all
             frames so far. Probabilities, numbers and scores as in `ScoredCase.predicted`, without the frame axis.
-            A mask is the class of each pixel of the image, uint8 [H,W]. ``<output>:alarm`` says if an alarm is on.
-            An answer that is known to be wrong is NaN, and the attribute ``withheld`` has the reason. The attribute
+            A mask is the class of each pixel of the image, uint8 [H,W]. ``<output>:alarm`` is true during an alarm.
+            A prediction that is known to be wrong is NaN, and the attribute ``withheld`` has the reason. The attribute
             ``lesions`` lists those that were seen within the last second.
         """
         for frame in self.pacer.push(LiveFrame(next(self._frame_numbers), image, time_s)):
-            self._answers = self.analyse(frame).answers
-        return {name: value.clone() for name, value in self._answers.items()}
+            self._predictions = self.analyse(frame).answers
+        return {name: value.clone() for name, value in self._predictions.items()}
 
     def admit(self, frames: Iterator[LiveFrame]) -> Iterator[LiveFrame]:
-        """Yield the frames of a source that are to be analysed: those of the first pass, after any wait to adapt."""
+        """Yield the frames to analyse: those of the first pass, after any buffering for test-time normalisation."""
         self.pacer.makes_one_pass = True
-        waiting = [FirstFrames(self.info)] if self.info.adapts(self.clip.adapt) else []
-        intake = Pipeline[LiveFrame]([*waiting, self.pacer])
+        buffering_steps = [FirstFrames(self.info)] if self.info.adapts(self.clip.adapt) else []
+        intake = Pipeline[LiveFrame]([*buffering_steps, self.pacer])
         try:
             for frame in frames:
                 yield from intake.push(frame)
@@ -130,35 +130,35 @@ class Streamer:
         yield from intake.finish()
 
     def analyse(self, frame: LiveFrame) -> LiveFrame:
-        """Take an admitted frame through the other stages. Its ``answers`` are then those that `push` describes."""
+        """Run the remaining pipeline steps on a frame from `admit`. Its ``answers`` are then as `push` describes."""
         (frame,) = self._later_stages.push(frame)
-        answers = dict(frame.answers)
+        predictions = dict(frame.answers)
         if frame.masks:
             ((_, mask),) = frame.masks.masks()
-            answers[self._masks.name] = torch.from_numpy(mask)
+            predictions[self._mask_output.name] = torch.from_numpy(mask)
         self.withheld = frame.withheld
         self.lesions = list(frame.lesions)
-        return replace(frame, answers=answers)
+        return replace(frame, answers=predictions)
 
     def measure_areas(self, found: Mapping[str, Tensor]) -> dict[str, float]:
         """Return the area of each class in pixels, given the result of `push`. ConfigError: it has no mask."""
-        mask = found[self._masks.name].numpy(force=True)
-        names = self._masks.mask_classes[1:]
+        mask = found[self._mask_output.name].numpy(force=True)
+        names = self._mask_output.mask_classes[1:]
         return {name: float(np.count_nonzero(mask == value)) for value, name in enumerate(names, 1)}
 
     def draw_overlay(self, image: Array, found: Mapping[str, Tensor]) -> Array:
         """Return a frame with its mask drawn over it, given the result of `push`. ConfigError: it has no mask."""
-        return with_prediction(image, found[self._masks.name].numpy(), len(self._masks.classes))
+        return with_prediction(image, found[self._mask_output.name].numpy(), len(self._mask_output.classes))
 
     @property
-    def _masks(self) -> OutputSpec:
+    def _mask_output(self) -> OutputSpec:
         if (output := masks_of(self.info.outputs)) is None:
             raise ConfigError(f"Model {self.info.spec.name!r} predicts no masks. Use the values that push returns.")
         return output
 
 
 def _require_streaming(abilities: Abilities) -> None:
-    """Refuse a model that needs more than the frames so far."""
+    """Raise `ConfigError` if the model needs more than the frames received so far."""
     info = describe(abilities.model)
     model = f"Model {info.spec.name!r}"
     if info.preprocess:
@@ -177,8 +177,8 @@ def _require_streaming(abilities: Abilities) -> None:
         raise ConfigError(f"{model} needs {', '.join(info.clip.streams)}; only video can stream.")
     if isinstance(abilities.model, Ensemble):
         raise ConfigError("A stream is predicted by one model, not by several. Name one run.")
-    knows_single_frames = info.frames == 1 or abilities.temporal_stage is not None
-    if not abilities.is_causal and (without_masks(info.outputs) or not knows_single_frames):
+    supports_single_frames = info.frames == 1 or abilities.temporal_stage is not None
+    if not abilities.is_causal and (without_masks(info.outputs) or not supports_single_frames):
         if info.spec.base:
             raise ConfigError(
                 f"{model} cannot stream: frame by frame, its changed network does not give the answers for a whole "

@@ -7,19 +7,19 @@ import pytest
 from medvid.cli.main import main
 from medvid_core import plugins
 from medvid_standard.tools.board import board
-from medvid_standard.tools.board.board import QUESTIONS, contestants, write_board
+from medvid_standard.tools.board.board import QUESTIONS, list_eligible_models, write_board
 
 TINY = ("preset=tiny", "dataset.patients=8", "train.epochs=1", "evaluate.overlays=0")
 
 
 def test_models_take_part_where_they_can_answer():
-    found = {name: contestants(question, plugins.registry()) for name, question in QUESTIONS.items()}
+    found = {name: list_eligible_models(question, plugins.registry()) for name, question in QUESTIONS.items()}
     assert {"unet", "vivim", "medivista-sam"} <= set(found["heart"])
     assert {"two-stream", "cnn-mamba"} <= set(found["gait"])
     assert "two-stream" not in found["order"], "it prepares videos of walking people"
     assert "vivim" not in found["order"]
     assert not {"sam2-video", "sam3-video"} & set(found["heart"]), "they cannot start from random weights"
-    assert "sam2-video" in contestants(QUESTIONS["heart"], plugins.registry(), ["sam2-video"])
+    assert "sam2-video" in list_eligible_models(QUESTIONS["heart"], plugins.registry(), ["sam2-video"])
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from PIL import Image
 
 from medvid_core.errors import ConfigError
 from medvid_core.io.tables import read_rows
-from medvid_standard.tools.checklist.items import items_of
+from medvid_standard.tools.checklist.items import list_items
 from medvid_standard.tools.checklist.write import read_study
 
 SMALL = ("--model", "cnn", "preset=tiny", "clip.frames=2", "train.workers=0", "evaluate.overlays=0")
@@ -33,8 +33,8 @@ def checklist(medvid, tmp_path, monkeypatch):
 
 
 def test_no_number_is_missing_or_twice():
-    assert [item.numbers["claim"] for item in items_of("claim")] == [str(k) for k in range(1, 45)]
-    tripod = [item.numbers["tripod"] for item in items_of("tripod")]
+    assert [item.numbers["claim"] for item in list_items("claim")] == [str(k) for k in range(1, 45)]
+    tripod = [item.numbers["tripod"] for item in list_items("tripod")]
     assert len(set(tripod)) == len(tripod)
     assert {int(number.rstrip("abcdefg")) for number in tripod} == set(range(1, 28))
 

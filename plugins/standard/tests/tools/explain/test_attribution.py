@@ -13,13 +13,13 @@ from medvid_core.models.info import ModelInfo
 from medvid_core.specs import ClipSpec, OutputSpec
 from medvid_standard.tools.explain.attribution import (
     METHODS,
-    Asked,
-    Question,
-    ask,
-    at_frames,
-    differentiable,
-    explained_output,
-    predicted_question,
+    AttributionTarget,
+    TargetScorer,
+    choose_predicted_target,
+    enable_gradients,
+    parse_target,
+    select_output,
+    upsample_to_clip,
 )
 
 VIEW = OutputSpec(name="view", task="classification", classes=("a", "b", "c"))
@@ -79,9 +79,9 @@ def clip(frames=4, **streams) -> Batch:
 
 
 def attribute(method, net, question, batch, about):
-    asked = Asked(net.eval().requires_grad_(False))
-    asked.question = question
-    with differentiable(asked):
+    asked = TargetScorer(net.eval().requires_grad_(False))
+    asked.target = question
+    with enable_gradients(asked):
         found = METHODS[method](asked, about).attribute(batch)
     assert not any(module.training for module in net.modules())
     return found
@@ -91,37 +91,37 @@ def by_hand(net, question, batch):
     """Grad-CAM as the paper writes it (equations 1 and 2), at the size of the layer."""
     features = net.maps(batch["video"].transpose(1, 2)).detach().requires_grad_()
     logits = net.head(features.mean((2, 3, 4)))
-    odds = logits.softmax(1)[:, question.number]
+    odds = logits.softmax(1)[:, question.index]
     (gradient,) = torch.autograd.grad((odds / (1 - odds)).log().sum(), features)
     return (gradient.mean((2, 3, 4), keepdim=True) * features).sum(1).relu()[0].detach()
 
 
 @pytest.mark.parametrize("number", range(3))
 def test_grad_cam_is_that_of_the_paper(number):
-    net, batch, question = Net(), clip(), Question(VIEW, number)
+    net, batch, question = Net(), clip(), AttributionTarget(VIEW, number)
     expected = by_hand(Net(), question, batch)
     found = attribute("grad-cam", net, question, batch, info(VIEW)).maps["video"]
     assert found.shape == (4, 12, 10)
     assert expected.max() > 0
-    torch.testing.assert_close(found, at_frames(expected, (4, 12, 10)))
+    torch.testing.assert_close(found, upsample_to_clip(expected, (4, 12, 10)))
 
 
 def test_log_odds_of_a_softmax():
     raw = torch.tensor([[0.3, -1.0, 2.0]])
     p = raw.softmax(1)[0]
     for number in range(3):
-        assert Question(VIEW, number).score(raw).item() == pytest.approx(
+        assert AttributionTarget(VIEW, number).score(raw).item() == pytest.approx(
             math.log(p[number] / (1 - p[number])), abs=1e-5
         )
-        assert Question(VIEW, number, negated=True).score(raw) == -Question(VIEW, number).score(raw)
+        assert AttributionTarget(VIEW, number, negated=True).score(raw) == -AttributionTarget(VIEW, number).score(raw)
 
 
 @pytest.mark.parametrize("method", METHODS)
 def test_the_class_asked_flips_the_sign_of_a_network_with_one_logit(method):
     """Of both classes the single logit says something, with opposite signs."""
     batch, about = clip(), info(SICK)
-    ill = attribute(method, Net(SICK, one_logit=True), ask(SICK, "ill"), batch, about).maps["video"]
-    well = attribute(method, Net(SICK, one_logit=True), ask(SICK, "well"), batch, about).maps["video"]
+    ill = attribute(method, Net(SICK, one_logit=True), parse_target(SICK, "ill"), batch, about).maps["video"]
+    well = attribute(method, Net(SICK, one_logit=True), parse_target(SICK, "well"), batch, about).maps["video"]
     assert ill.abs().max() > 0
     assert well.abs().max() > 0
     if method == "integrated-gradients":
@@ -131,15 +131,15 @@ def test_the_class_asked_flips_the_sign_of_a_network_with_one_logit(method):
         net = Net(SICK, one_logit=True)
         features = net.maps(batch["video"].transpose(1, 2)).detach()
         signed = (net.head.weight[0, :, None, None, None] * features[0]).sum(0).detach() / features[0, 0].numel()
-        torch.testing.assert_close(ill, at_frames(signed.relu(), (4, 12, 10)))
-        torch.testing.assert_close(well, at_frames((-signed).relu(), (4, 12, 10)))
+        torch.testing.assert_close(ill, upsample_to_clip(signed.relu(), (4, 12, 10)))
+        torch.testing.assert_close(well, upsample_to_clip((-signed).relu(), (4, 12, 10)))
 
 
 @pytest.mark.parametrize(
     ("output", "wanted"), [(VIEW, "b"), (SIGNS, "not dry"), (GRADE, "above 1"), (GRADE, "1"), (EF, "ef")]
 )
 def test_integrated_gradients_add_up(output, wanted):
-    batch, question = clip(), ask(output, wanted)
+    batch, question = clip(), parse_target(output, wanted)
     found = attribute("integrated-gradients", Net(output), question, batch, info(output))
     net = Net(output).eval()
     with torch.no_grad():
@@ -159,11 +159,11 @@ def test_more_steps_where_the_maps_do_not_add_up(monkeypatch):
             return {"ef": (batch["video"].sum((1, 2, 3, 4)) - 0.97).relu()[:, None]}
 
     batch = {**clip(), "video": torch.full((1, 4, 3, 12, 10), 1 / 1440)}
-    found = attribute("integrated-gradients", Late(), ask(EF, "ef"), batch, info(EF))
+    found = attribute("integrated-gradients", Late(), parse_target(EF, "ef"), batch, info(EF))
     assert found.difference == pytest.approx(0.03, rel=1e-3)
     assert found.attributed == pytest.approx(found.difference, rel=0.05)
-    monkeypatch.setattr("medvid_standard.tools.explain.attribution.STEPS", (32,))
-    fewer = attribute("integrated-gradients", Late(), ask(EF, "ef"), batch, info(EF))
+    monkeypatch.setattr("medvid_standard.tools.explain.attribution.INTEGRATION_STEPS", (32,))
+    fewer = attribute("integrated-gradients", Late(), parse_target(EF, "ef"), batch, info(EF))
     assert fewer.attributed != pytest.approx(fewer.difference, rel=0.05)
 
 
@@ -173,7 +173,9 @@ def test_integrated_gradients_of_a_linear_network_are_exact():
             return {"ef": 2 * batch["video"][:, 1].sum((1, 2, 3))[:, None] + batch["flow"].sum((1, 2, 3, 4))[:, None]}
 
     batch = clip(flow=torch.randn(1, 4, 2, 12, 10))
-    found = attribute("integrated-gradients", Linear(), ask(EF, "ef"), batch, info(EF, streams=("video", "flow")))
+    found = attribute(
+        "integrated-gradients", Linear(), parse_target(EF, "ef"), batch, info(EF, streams=("video", "flow"))
+    )
     video = torch.zeros(4, 12, 10)
     video[1] = 2 * batch["video"][0, 1].sum(0)
     torch.testing.assert_close(found.maps["video"], video)
@@ -185,13 +187,13 @@ def test_a_map_for_each_stream():
     """Of frames each with weights of its own; of pairs of frames at the first of them, the last repeated."""
     batch = clip(flow=torch.randn(1, 4, 2, 12, 10))
     about = info(SICK, streams=("video", "flow"))
-    net, question = TwoStreams(), ask(SICK, "ill")
+    net, question = TwoStreams(), parse_target(SICK, "ill")
     maps = attribute("grad-cam", net, question, batch, about).maps
     assert {name: tuple(value.shape) for name, value in maps.items()} == {"rgb": (4, 12, 10), "flow": (4, 12, 10)}
     weight = (net.head.weight[1] - net.head.weight[0])[:4]
     seen = net.image(batch["video"][0])
     expected = (weight[:, None, None] * seen).sum(1).relu() / (4 * seen[0, 0].numel())
-    torch.testing.assert_close(maps["rgb"], at_frames(expected, (4, 12, 10)))
+    torch.testing.assert_close(maps["rgb"], upsample_to_clip(expected, (4, 12, 10)))
     torch.testing.assert_close(maps["flow"][2], maps["flow"][3])
     assert not torch.allclose(maps["flow"][1], maps["flow"][2])
 
@@ -208,10 +210,10 @@ def test_recurrent_networks_can_be_differentiated_in_evaluation_mode():
 
     net = Recurrent()
     before = torch.backends.cudnn.enabled
-    with differentiable(net):
+    with enable_gradients(net):
         assert not torch.backends.cudnn.enabled
     assert torch.backends.cudnn.enabled == before
-    maps = attribute("grad-cam", net, Question(VIEW, 0), clip(), info(VIEW)).maps
+    maps = attribute("grad-cam", net, AttributionTarget(VIEW, 0), clip(), info(VIEW)).maps
     assert maps["video"].isfinite().all()
 
 
@@ -227,57 +229,62 @@ def test_a_network_of_points():
     batch = clip()
     batch["joints"] = torch.rand(1, 4, 3, 2)
     about = info(VIEW, streams=("video", "joints"))
-    assert attribute("grad-cam", Skeleton(), Question(VIEW, 0), batch, about).maps["video"].isfinite().all()
+    assert attribute("grad-cam", Skeleton(), AttributionTarget(VIEW, 0), batch, about).maps["video"].isfinite().all()
     with pytest.raises(ConfigError, match=r"reads points \(joints\).*Use --method grad-cam"):
-        attribute("integrated-gradients", Skeleton(), Question(VIEW, 0), batch, about)
+        attribute("integrated-gradients", Skeleton(), AttributionTarget(VIEW, 0), batch, about)
 
 
 def test_what_is_predicted_is_asked_for_by_default():
-    assert predicted_question(VIEW, torch.tensor([0.2, 0.7, 0.1])).words == "b"
-    assert predicted_question(SIGNS, torch.tensor([0.4, 0.3])).words == "wet"
-    assert predicted_question(EF, torch.tensor([55.0])).words == "ef"
-    assert predicted_question(GRADE, torch.tensor([0.9, 0.8])).words == "above 1"
-    assert predicted_question(GRADE, torch.tensor([0.9, 0.2])).words == "above 0"
-    lowest = predicted_question(GRADE, torch.tensor([0.2, 0.1]))
-    assert lowest.words == "not above 0"
-    assert lowest.answer(torch.tensor([0.2, 0.1])) == pytest.approx(0.8)
-    for question in (Question(VIEW, 2), Question(VIEW, 0, negated=True), lowest, Question(GRADE, 1)):
-        assert ask(question.output, question.words) == question
+    assert choose_predicted_target(VIEW, torch.tensor([0.2, 0.7, 0.1])).label == "b"
+    assert choose_predicted_target(SIGNS, torch.tensor([0.4, 0.3])).label == "wet"
+    assert choose_predicted_target(EF, torch.tensor([55.0])).label == "ef"
+    assert choose_predicted_target(GRADE, torch.tensor([0.9, 0.8])).label == "above 1"
+    assert choose_predicted_target(GRADE, torch.tensor([0.9, 0.2])).label == "above 0"
+    lowest = choose_predicted_target(GRADE, torch.tensor([0.2, 0.1]))
+    assert lowest.label == "not above 0"
+    assert lowest.select_prediction(torch.tensor([0.2, 0.1])) == pytest.approx(0.8)
+    for question in (
+        AttributionTarget(VIEW, 2),
+        AttributionTarget(VIEW, 0, negated=True),
+        lowest,
+        AttributionTarget(GRADE, 1),
+    ):
+        assert parse_target(question.output, question.label) == question
 
 
 def test_a_class_whose_name_begins_with_not():
     odd = OutputSpec(name="x", task="classification", classes=("covid", "not covid"))
-    assert ask(odd, "not covid") == Question(odd, 1)
-    assert ask(odd, "not not covid") == Question(odd, 1, negated=True)
+    assert parse_target(odd, "not covid") == AttributionTarget(odd, 1)
+    assert parse_target(odd, "not not covid") == AttributionTarget(odd, 1, negated=True)
 
 
 @pytest.mark.parametrize(
     ("call", "message"),
     [
         (
-            lambda: ask(VIEW, "aa"),
+            lambda: parse_target(VIEW, "aa"),
             "--class aa: output 'view' has no such class. Did you mean 'a'? It has: a, b, c.",
         ),
         (
-            lambda: ask(GRADE, "2"),
+            lambda: parse_target(GRADE, "2"),
             "--class 2: output 'grade' has no such grade to lie above. It has: 0, 1.",
         ),
         (
-            lambda: explained_output(info(VIEW, SIGNS, MASK)),
+            lambda: select_output(info(VIEW, SIGNS, MASK)),
             "The model has several outputs: say which to explain with --output (view, signs).",
         ),
         (
-            lambda: explained_output(info(VIEW), "veiw"),
+            lambda: select_output(info(VIEW), "veiw"),
             "--output veiw: the model has no such output. Did you mean 'view'? It has: view.",
         ),
         (
-            lambda: explained_output(info(MASK)),
+            lambda: select_output(info(MASK)),
             "Output 'mask' (segmentation) cannot be explained: it has a value for every frame or pixel. Only outputs "
             "for whole videos can be explained (classification, multilabel, ordinal, regression), "
             "of which this model has none.",
         ),
         (
-            lambda: explained_output(info(MASK, VIEW), "mask"),
+            lambda: select_output(info(MASK, VIEW), "mask"),
             "Output 'mask' (segmentation) cannot be explained: it has a value for every frame or pixel. Only outputs "
             "for whole videos can be explained (classification, multilabel, ordinal, regression), of this model view.",
         ),
@@ -311,7 +318,7 @@ def with_layer(layer):
 )
 def test_layers_that_grad_cam_cannot_use(layer, message):
     with pytest.raises(ConfigError) as error:
-        attribute("grad-cam", with_layer(layer), Question(VIEW, 0), clip(), info(VIEW))
+        attribute("grad-cam", with_layer(layer), AttributionTarget(VIEW, 0), clip(), info(VIEW))
     assert str(error.value) == message + "Use --method integrated-gradients."
 
 
@@ -319,4 +326,4 @@ def test_a_layer_that_runs_beside_the_answer_is_refused():
     net = with_layer("unused")
     net.maps.register_forward_hook(lambda _layer, _inputs, features: (net.unused(2 * features), features)[1])
     with pytest.raises(ConfigError, match="'unused': it does not contribute to the answer"):
-        attribute("grad-cam", net, Question(VIEW, 0), clip(), info(VIEW))
+        attribute("grad-cam", net, AttributionTarget(VIEW, 0), clip(), info(VIEW))

@@ -22,8 +22,8 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.io.json import write_json
 from medvid_core.specs import ClipSpec
-from medvid_standard.tools.explain.attribution import Asked, Attribution, Question
-from medvid_standard.tools.explain.explain import doubts, explain, explain_case, write_explanation
+from medvid_standard.tools.explain.attribution import Attribution, AttributionTarget, TargetScorer
+from medvid_standard.tools.explain.explain import explain, explain_case, list_map_warnings, write_explanation
 
 VIEW = OutputSpec(name="view", task="classification", classes=("a4c", "psax"))
 GRADE = OutputSpec(name="grade", task="ordinal", classes=("0", "1", "2"))
@@ -182,8 +182,8 @@ def numbered():
     """A drawn video of seven frames, explained in windows of four that share two."""
     case = make_case(0, 7, (24, 20), VIEW)
     windows = Windows(ClipPlan(ClipConfig(frames=4, size=(8, 8), overlap=2), ClipSpec()), 1, torch.device("cpu"))
-    asked = Asked(nn.Identity())
-    asked.question = Question(VIEW, 1)
+    asked = TargetScorer(nn.Identity())
+    asked.target = AttributionTarget(VIEW, 1)
     found = explain_case(asked, Numbered(), case, windows, torch.tensor([0.25, 0.75]), True, Progress(False))
     return case, found
 
@@ -196,14 +196,14 @@ def test_windows_are_blended_as_predictions_are(numbered):
     assert found.maps["video"].shape == (7, 8, 8)
     np.testing.assert_allclose(found.maps["video"][:, 3, 5], expected, rtol=1e-6)
     assert (found.attributed, found.difference, found.gap) == (pytest.approx(8 / 3), 1.0, 3.0)
-    assert found.answer == 0.75
+    assert found.prediction == 0.75
 
 
 def test_with_few_windows_only_the_frames_that_they_span_have_maps():
     """One window of two frames at stride 2 lies on frames 2 and 4 of 7."""
     clip = ClipConfig(frames=2, stride=2, size=(8, 8), windows=1)
-    asked, windows = Asked(nn.Identity()), Windows(ClipPlan(clip, ClipSpec()), 1, torch.device("cpu"))
-    asked.question = Question(VIEW, 1)
+    asked, windows = TargetScorer(nn.Identity()), Windows(ClipPlan(clip, ClipSpec()), 1, torch.device("cpu"))
+    asked.target = AttributionTarget(VIEW, 1)
     found = explain_case(
         asked, Numbered(), make_case(0, 7, (24, 20), VIEW), windows, torch.ones(2), True, Progress(False)
     )
@@ -212,27 +212,27 @@ def test_with_few_windows_only_the_frames_that_they_span_have_maps():
 
 def test_what_should_be_known_before_maps_are_believed(numbered):
     _, found = numbered
-    assert doubts(found) == [
+    assert list_map_warnings(found) == [
         "the maps of a window add up to 3 more or less than they should (the mean is 1): gradients vary too much "
         "between baseline and clip to be reliable"
     ]
-    assert doubts(replace(found, gap=0.01)) == doubts(replace(found, gap=None)) == []
-    assert doubts(replace(found, map_sizes={"video": (4, 4, 5)}, gap=None)) == []
+    assert list_map_warnings(replace(found, gap=0.01)) == list_map_warnings(replace(found, gap=None)) == []
+    assert list_map_warnings(replace(found, map_sizes={"video": (4, 4, 5)}, gap=None)) == []
     coarse = replace(found, map_sizes={"video": (4, 2, 3), "flow": (3, 4, 4)})
-    assert [line.split(" ", 6)[:4] for line in doubts(coarse)] == [
+    assert [line.split(" ", 6)[:4] for line in list_map_warnings(coarse)] == [
         ["maps", "of", "2x3", "places"],
         ["the", "maps", "of", "a"],
     ]
     empty = replace(found, maps={"video": torch.zeros(7, 8, 8)}, gap=None)
-    assert doubts(empty) == ['nothing speaks for psax; ask what speaks against it with "--class=not psax"']
+    assert list_map_warnings(empty) == ['nothing speaks for psax; ask what speaks against it with "--class=not psax"']
 
 
 @pytest.mark.parametrize(("error", "is_doubted"), [(0.04, False), (0.2, True)])
 def test_windows_of_opposite_signs_are_doubted_only_if_one_does_not_add_up(numbered, error, is_doubted):
     case, _ = numbered
     windows = Windows(ClipPlan(ClipConfig(frames=4, size=(8, 8), overlap=2), ClipSpec()), 1, torch.device("cpu"))
-    asked = Asked(nn.Identity())
-    asked.question = Question(VIEW, 1)
+    asked = TargetScorer(nn.Identity())
+    asked.target = AttributionTarget(VIEW, 1)
     for seed in range(10):
         differences = iter(np.random.default_rng(seed).normal(size=3).tolist())
 
@@ -242,7 +242,7 @@ def test_windows_of_opposite_signs_are_doubted_only_if_one_does_not_add_up(numbe
 
         method = SimpleNamespace(attribute=attribute)
         explanation = explain_case(asked, method, case, windows, torch.tensor([0.25, 0.75]), True, Progress(False))
-        assert bool(doubts(explanation)) == is_doubted
+        assert bool(list_map_warnings(explanation)) == is_doubted
 
 
 def test_a_video_for_each_stream(numbered, tmp_path):
