@@ -1,4 +1,4 @@
-"""An echocardiography phantom: apical four-chamber clips of beating hearts, drawn on the fly from a seed.
+"""An echocardiography phantom: apical four-chamber clips of beating hearts, generated on the fly from a seed.
 
 Every clip comes with exact masks of the left ventricle and its myocardium, the ejection fraction, and the wall that
 moves abnormally, so that a model can be trained and evaluated without any data.
@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from medvid_standard.phantoms import heart, speckle
-from medvid_standard.phantoms.checks import Checker
+from medvid_standard.phantoms.checks import SettingsChecker
 from medvid_standard.phantoms.heart import (
     ISOVOLUMIC_RELAXATION_S,
     WALLS,
@@ -36,15 +36,15 @@ Floats = npt.NDArray[np.float32]
 CLASSES = ("background", "lv", "myocardium")
 LANDMARKS = ("apex", "septal-annulus", "lateral-annulus")
 VENDORS = tuple(STYLES)
-NO_CONTACT = 0.02
-"""Amplitude of what is left of the picture in frames without contact."""
+NO_CONTACT_AMPLITUDE = 0.02
+"""The relative echo amplitude in frames in which the probe has lost contact with the skin."""
 
-_CHUNK = 40_000  # beam samples processed at once: temporaries stay in the processor's cache
+_CHUNK_SAMPLES = 40_000  # beam samples processed at once: temporaries stay in the processor's cache
 
 
 @dataclass(kw_only=True)
 class EchoPhantomConfig:
-    """What the phantom draws.
+    """Settings of the echo phantom.
 
     Attributes:
         cases: number of patients, with one clip each.
@@ -53,7 +53,7 @@ class EchoPhantomConfig:
         fps: frames per second. At 20 per second, 16 frames cover about one beat.
         seed: seed of the random generator; the same seed gives the same cases.
         vendor: "mixed", or the style of one (invented) vendor: "aster", "borea", "cygna", "delos".
-        abnormal_fraction: share of patients with an abnormally moving wall and a low ejection fraction.
+        abnormal_fraction: fraction of patients with an abnormally moving wall and a low ejection fraction.
         heart_rate_bpm: lowest and highest heart rate.
     """
 
@@ -72,32 +72,32 @@ class EchoPhantomConfig:
         self.heart_rate_bpm = (self.heart_rate_bpm[0], self.heart_rate_bpm[1])
 
     def draw_ventricle(self, rng: np.random.Generator, abnormal: bool) -> LeftVentricle:
-        """Draw the left ventricle of one patient.
+        """Sample the left ventricle of one patient.
 
         Healthy hearts eject 52 to 72 %; an abnormal wall comes with a larger, rounder heart that ejects 20 to 50 %.
         """
-        target = rng.uniform(20.0, 50.0) if abnormal else min(max(rng.normal(62.0, 4.5), 52.0), 72.0)
-        dilation = min(max((50.0 - target) / 30.0, 0.0), 1.0)
+        ejection_fraction = rng.uniform(20.0, 50.0) if abnormal else min(max(rng.normal(62.0, 4.5), 52.0), 72.0)
+        dilation = min(max((50.0 - ejection_fraction) / 30.0, 0.0), 1.0)
         edv_ml = rng.uniform(80.0, 140.0) + 60.0 * dilation
-        slender = rng.uniform(1.7, 1.95) - 0.2 * dilation  # length over diameter
+        aspect_ratio = rng.uniform(1.7, 1.95) - 0.2 * dilation  # length over diameter
         # The truncated ellipsoid fills 0.746 of its enclosing cylinder.
-        radius = (edv_ml * 1000.0 / (0.746 * math.pi * 2.0 * slender)) ** (1 / 3)
+        radius = (edv_ml * 1000.0 / (0.746 * math.pi * 2.0 * aspect_ratio)) ** (1 / 3)
         thickness = rng.uniform(8.0, 11.0)
-        healthy = LeftVentricle(
-            length_mm=2.0 * slender * radius, radius_mm=radius, septum_mm=thickness + rng.uniform(-0.3, 1.5),
+        ventricle = LeftVentricle(
+            length_mm=2.0 * aspect_ratio * radius, radius_mm=radius, septum_mm=thickness + rng.uniform(-0.3, 1.5),
             lateral_mm=thickness, contraction=0.0, longitudinal=rng.uniform(0.35, 0.5),
             wall=str(rng.choice(WALLS)) if abnormal else "none",
             severity=float(rng.choice([0.6, 1.0])) if abnormal else 0.0,
         )  # fmt: skip
-        return _contracting(healthy, target)
+        return _fit_contraction(ventricle, ejection_fraction)
 
     def draw_hidden(self, rng: np.random.Generator) -> tuple[int, ...]:
-        """Draw the frames in which the probe loses contact: none."""
+        """Sample the frames in which the probe loses contact. There are none, unless a subclass overrides this."""
         return ()
 
     def validate(self) -> None:
         """Raise ConfigError naming the first field that cannot be used, its value and what is allowed."""
-        checker = Checker("echo phantom")
+        checker = SettingsChecker("echo phantom")
         checker.check_number("cases", self.cases, 1, 1_000_000)
         checker.check_number("frames", self.frames, 1, 10_000)
         checker.check_pair("size", self.size, 32, 2048)
@@ -110,7 +110,7 @@ class EchoPhantomConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class EchoCase:
-    """The drawn parameters of one patient's clip; a pure function of (config, index), and hashable.
+    """The sampled parameters of one patient's clip; a pure function of (config, index), and hashable.
 
     Volumes and ``ejection_fraction`` (percent) are those of the whole beat. ``ed_frame`` and ``es_frame`` index the
     largest and smallest volume in the clip; a clip too short to contain a systole ends before end-systole.
@@ -161,7 +161,7 @@ class EchoCase:
 
 
 def draw_case(config: EchoPhantomConfig, index: int) -> EchoCase:
-    """Draw the parameters of one patient."""
+    """Sample the parameters of one patient."""
     config.validate()
     if not 0 <= index < config.cases:
         raise IndexError(f"echo phantom: case {index} does not exist; there are {config.cases} cases.")
@@ -175,7 +175,7 @@ def draw_case(config: EchoPhantomConfig, index: int) -> EchoCase:
     rate = float(rng.uniform(*config.heart_rate_bpm))
     apex = (float(rng.uniform(0.0, 7.0)), float(rng.uniform(22.0, 30.0)))
     depth = (apex[1] + ventricle.length_mm + 46.0) * STYLES[vendor].depth_ratio
-    ed_frame, es_frame = _draw_timing(rng, config, rate)
+    ed_frame, es_frame = _sample_timing(rng, config, rate)
     case = EchoCase(
         index=index, seed=config.seed, frames=config.frames, size=config.size, fps=config.fps, vendor=vendor,
         heart_rate_bpm=rate, abnormal=abnormal, abnormal_wall=ventricle.wall, severity=ventricle.severity,
@@ -186,29 +186,35 @@ def draw_case(config: EchoPhantomConfig, index: int) -> EchoCase:
     return replace(case, spacing_mm=(case.sector.spacing_mm, case.sector.spacing_mm))
 
 
-def _contracting(ventricle: LeftVentricle, target: float) -> LeftVentricle:
-    """Bisect the contraction of the healthy walls until the ventricle ejects ``target`` percent."""
-    low, high = 0.0, 0.7
+def _fit_contraction(ventricle: LeftVentricle, ejection_fraction: float) -> LeftVentricle:
+    """Find by bisection the contraction of the healthy walls that gives this ejection fraction, in percent."""
+    low = 0.0
+    high = 0.7
     for _ in range(30):
         middle = (low + high) / 2
         trial = replace(ventricle, contraction=middle)
         edv, esv = trial.volume_ml(np.array([0.0, 1.0], np.float32))
-        low, high = (middle, high) if 100.0 * (edv - esv) / edv < target else (low, middle)
+        if 100.0 * (edv - esv) / edv < ejection_fraction:
+            low = middle
+        else:
+            high = middle
     return replace(ventricle, contraction=low)
 
 
-def _draw_timing(rng: np.random.Generator, config: EchoPhantomConfig, rate: float) -> tuple[int, int]:
+def _sample_timing(rng: np.random.Generator, config: EchoPhantomConfig, heart_rate_bpm: float) -> tuple[int, int]:
     """Return the frames of end-diastole (the R peak, exactly on a frame) and end-systole.
 
     The clip starts up to a quarter of a beat before the R peak, less if end-systole would otherwise fall outside it.
     """
-    closed_s = systole_s(rate) + 0.4 * ISOVOLUMIC_RELAXATION_S  # in the middle of the period of smallest volume
-    systole = round(closed_s * config.fps)
-    lead = min(int(15.0 / rate * config.fps), max(config.frames - 1 - systole, 0))
-    ed_frame = int(rng.integers(0, lead + 1))
+    closed_s = (
+        systole_s(heart_rate_bpm) + 0.4 * ISOVOLUMIC_RELAXATION_S
+    )  # in the middle of the period of smallest volume
+    systole_frames = round(closed_s * config.fps)
+    max_lead_frames = min(int(15.0 / heart_rate_bpm * config.fps), max(config.frames - 1 - systole_frames, 0))
+    ed_frame = int(rng.integers(0, max_lead_frames + 1))
     times = np.arange(config.frames - ed_frame) / config.fps
-    first_beat = times < 60.0 / rate
-    return ed_frame, ed_frame + int(np.argmin(volume_curve(times, rate)[first_beat]))
+    first_beat = times < 60.0 / heart_rate_bpm
+    return ed_frame, ed_frame + int(np.argmin(volume_curve(times, heart_rate_bpm)[first_beat]))
 
 
 def landmarks(case: EchoCase) -> Doubles:
@@ -219,65 +225,70 @@ def landmarks(case: EchoCase) -> Doubles:
 
 
 def render_case(case: EchoCase) -> tuple[Bytes, Bytes]:
-    """Draw a clip: video [T, H, W] grey in 0 to 255 and mask [T, H, W] in {0, 1, 2} (see `CLASSES`)."""
+    """Render a clip: video [T, H, W] grey in 0 to 255 and mask [T, H, W] in {0, 1, 2} (see `CLASSES`)."""
     return render_video(case), render_masks(case)
 
 
 @kept
 def render_video(case: EchoCase) -> Bytes:
-    """Draw only the video of a clip."""
+    """Render only the video of a clip."""
     rng = np.random.default_rng([case.seed, case.index, 1])  # not the random stream of draw_case
-    return _Scene(case, rng).draw_all(rng)
+    return _Scene(case, rng).render_all_frames(rng)
 
 
 @kept
 def render_masks(case: EchoCase) -> Bytes:
-    """Draw only the masks of a clip, in a fraction of the time."""
+    """Render only the masks of a clip, which is much faster than the video."""
     scene = _Scene(case, np.random.default_rng([case.seed, case.index, 1]))
-    step = max(1, _CHUNK // (case.size[0] * case.size[1]))
+    step = max(1, _CHUNK_SAMPLES // (case.size[0] * case.size[1]))
     return np.concatenate([scene.masks(slice(k, min(k + step, case.frames))) for k in range(0, case.frames, step)])
 
 
 class _Scene:
-    """What stays constant over the frames of a clip."""
+    """The renderer of one clip. It holds what is sampled once: tissue texture, gain, clutter and probe motion."""
 
     def __init__(self, case: EchoCase, rng: np.random.Generator) -> None:
-        self.case, self.style, self.sector = case, STYLES[case.vendor], case.sector
+        self.case = case
+        self.style = STYLES[case.vendor]
+        self.sector = case.sector
         depths, angles = self.sector.samples()
         self.beams = (depths[:, None] * np.sin(angles), depths[:, None] * np.cos(angles))
-        self.pixels, self.inside = self.sector.pixels(), self.sector.inside()
+        self.pixels = self.sector.pixels()
+        self.inside = self.sector.inside()
         self.texture = speckle.tissue_texture(rng)
-        plain = speckle.scatterers(self.texture, *self.beams)[None]
-        tissue = speckle.loudness(plain, self.sector, self.style)
-        noise = speckle.loudness(speckle.complex_noise(rng, plain.shape), self.sector, self.style)
+        uniform_tissue = speckle.scatterers(self.texture, *self.beams)[None]
+        tissue_rms = speckle.measure_rms(uniform_tissue, self.sector, self.style)
+        noise_rms = speckle.measure_rms(speckle.complex_noise(rng, uniform_tissue.shape), self.sector, self.style)
         self.blood = float(speckle.decibels(rng.uniform(-32.0, -26.0)))
-        self.gain = _gain(rng, depths, angles, self.style) / tissue
-        share = (depths / depths[-1])[:, None]
-        self.noise = speckle.decibels(self.style.noise_db - 16.0 * (1.0 - share)) / noise
-        near = np.exp(-(((depths - 14.0) / 13.0) ** 2))[:, None] * speckle.decibels(self.style.clutter_db)
+        self.gain = _sample_gain(rng, depths, angles, self.style) / tissue_rms
+        relative_depth = (depths / depths[-1])[:, None]
+        self.noise = speckle.decibels(self.style.noise_db - 16.0 * (1.0 - relative_depth)) / noise_rms
+        near_field = np.exp(-(((depths - 14.0) / 13.0) ** 2))[:, None] * speckle.decibels(self.style.clutter_db)
         haze = np.exp(-depths / 40.0)[:, None] * speckle.decibels(self.style.clutter_db - 13.0)
-        self.clutter = (near + haze) / noise * speckle.complex_noise(rng, (len(depths), len(angles)))
+        self.clutter = (near_field + haze) / noise_rms * speckle.complex_noise(rng, (len(depths), len(angles)))
         self.activation = find_activation(case.ventricle, case.volumes_ml())
         self.opening = valve_opening(case.times_s(), case.heart_rate_bpm).astype(np.float32)[:, None, None]
-        self.motion = _probe_motion(rng, case)
+        self.motion = _sample_probe_motion(rng, case)
 
-    def draw_all(self, rng: np.random.Generator) -> Bytes:
-        """The video of all frames."""
-        step = max(1, _CHUNK // self.beams[0].size)
+    def render_all_frames(self, rng: np.random.Generator) -> Bytes:
+        """Render the whole video, uint8 [T, H, W]."""
+        step = max(1, _CHUNK_SAMPLES // self.beams[0].size)
         return np.concatenate([self.draw(slice(k, k + step), rng) for k in range(0, self.case.frames, step)])
 
     def draw(self, frames: slice, rng: np.random.Generator) -> Bytes:
-        """The video of some frames."""
-        case, activation, opening = self.case, self.activation[frames], self.opening[frames]
+        """Render some frames, uint8 [T, H, W]: echoes in beam space, noise, point spread, then scan conversion."""
+        case = self.case
+        activation = self.activation[frames]
+        opening = self.opening[frames]
         x, y = self.to_heart(*self.beams, frames)
-        place = case.ventricle.walls(x, y, activation)
-        scatter, mirror = echogenicity(case.ventricle, place, y, activation, opening, self.blood)
-        speckles = speckle.scatterers(self.texture, *case.ventricle.material(place))
-        field = scatter * speckles + np.float32(0.35) * mirror
+        wall_coordinates = case.ventricle.walls(x, y, activation)
+        scatter, specular = echogenicity(case.ventricle, wall_coordinates, y, activation, opening, self.blood)
+        speckles = speckle.scatterers(self.texture, *case.ventricle.material(wall_coordinates))
+        field = scatter * speckles + np.float32(0.35) * specular
         field = field * self.gain + self.clutter
         if case.hidden:
-            numbers = np.arange(case.frames)[frames, None, None]
-            field *= np.where(np.isin(numbers, case.hidden), np.float32(NO_CONTACT), np.float32(1.0))
+            frame_indices = np.arange(case.frames)[frames, None, None]
+            field *= np.where(np.isin(frame_indices, case.hidden), np.float32(NO_CONTACT_AMPLITUDE), np.float32(1.0))
         field = field + self.noise * speckle.complex_noise(rng, field.shape)
         grey = speckle.compress(np.abs(speckle.point_spread(field, self.sector, self.style)), self.style)
         video: Bytes = np.rint(255.0 * self.sector.scan_convert(grey)).astype(np.uint8)
@@ -285,21 +296,24 @@ class _Scene:
 
     def masks(self, frames: slice) -> Bytes:
         """The masks of some frames."""
-        found = self.case.ventricle.mask(*self.to_heart(*self.pixels, frames), self.activation[frames])
-        masks: Bytes = found * self.inside
+        classes = self.case.ventricle.mask(*self.to_heart(*self.pixels, frames), self.activation[frames])
+        masks: Bytes = classes * self.inside
         return masks
 
     def to_heart(self, x: Floats, z: Floats, frames: slice) -> tuple[Floats, Floats]:
         """Probe coordinates [H, W] to heart coordinates [T, H, W], in mm."""
-        shift_x, shift_z, turn = (m[frames] for m in self.motion)
-        dx, dz = x - (self.case.apex_mm[0] + shift_x), z - (self.case.apex_mm[1] + shift_z)
-        cos, sin = np.cos(self.case.tilt_rad + turn), np.sin(self.case.tilt_rad + turn)
+        shift_x, shift_z, rotation = (component[frames] for component in self.motion)
+        dx = x - (self.case.apex_mm[0] + shift_x)
+        dz = z - (self.case.apex_mm[1] + shift_z)
+        cos = np.cos(self.case.tilt_rad + rotation)
+        sin = np.sin(self.case.tilt_rad + rotation)
         return dx * cos + dz * sin, dz * cos - dx * sin
 
     def from_heart(self, x: Floats, y: Floats) -> tuple[Floats, Floats]:
         """Heart coordinates [T, N] to probe coordinates, in mm: the inverse of `to_heart`."""
-        shift_x, shift_z, turn = (m[:, 0] for m in self.motion)
-        cos, sin = np.cos(self.case.tilt_rad + turn), np.sin(self.case.tilt_rad + turn)
+        shift_x, shift_z, rotation = (component[:, 0] for component in self.motion)
+        cos = np.cos(self.case.tilt_rad + rotation)
+        sin = np.sin(self.case.tilt_rad + rotation)
         return x * cos - y * sin + self.case.apex_mm[0] + shift_x, x * sin + y * cos + self.case.apex_mm[1] + shift_z
 
 
@@ -310,23 +324,24 @@ def find_activation(ventricle: LeftVentricle, volumes_ml: Doubles) -> Floats:
     return np.asarray(activation[:, None, None], dtype=np.float32)
 
 
-def _gain(rng: np.random.Generator, depths: Floats, angles: Floats, style: speckle.Style) -> Floats:
+def _sample_gain(rng: np.random.Generator, depths: Floats, angles: Floats, style: speckle.ScannerStyle) -> Floats:
     """Attenuation with depth and shadows [R, B]: one or two ribs or lung edges dim the beams behind them."""
     loss_db = style.attenuation_db * (depths / depths[-1])[:, None] + np.zeros_like(angles)
-    half = float(angles[-1])
+    half_angle = float(angles[-1])
     for _ in range(int(rng.integers(1, 3))):
-        centre, width = rng.uniform(-0.9, 0.9) * half, rng.uniform(0.05, 0.16) * half
-        starts = rng.uniform(15.0, 60.0)
+        centre = rng.uniform(-0.9, 0.9) * half_angle
+        width = rng.uniform(0.05, 0.16) * half_angle
+        start_depth_mm = rng.uniform(15.0, 60.0)
         dip = np.exp(-(((angles - centre) / width) ** 2))
-        loss_db = loss_db + rng.uniform(4.0, 12.0) * dip * np.clip((depths[:, None] - starts) / 25.0, 0.0, 1.0)
-    edge = np.clip((np.abs(angles) / half - 0.8) / 0.2, 0.0, 1.0)
+        loss_db = loss_db + rng.uniform(4.0, 12.0) * dip * np.clip((depths[:, None] - start_depth_mm) / 25.0, 0.0, 1.0)
+    edge = np.clip((np.abs(angles) / half_angle - 0.8) / 0.2, 0.0, 1.0)
     return speckle.decibels(-(loss_db + 7.0 * edge))
 
 
-def _probe_motion(rng: np.random.Generator, case: EchoCase) -> tuple[Floats, Floats, Floats]:
+def _sample_probe_motion(rng: np.random.Generator, case: EchoCase) -> tuple[Floats, Floats, Floats]:
     """Slow breathing drift: lateral and axial shifts in mm, and a rotation in radians; each [T, 1, 1]."""
     phase = 2 * np.pi * case.times_s() * rng.uniform(0.15, 0.3)
     scales = (rng.uniform(0.4, 1.6), rng.uniform(0.3, 1.0), 0.012)
     waves = [scale * np.sin(phase + rng.uniform(0, 2 * np.pi)) for scale in scales]
-    x, z, turn = (w.astype(np.float32)[:, None, None] for w in waves)
-    return x, z, turn
+    x, z, rotation = (wave.astype(np.float32)[:, None, None] for wave in waves)
+    return x, z, rotation

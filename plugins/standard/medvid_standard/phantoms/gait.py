@@ -1,13 +1,12 @@
-"""People who walk across a room, seen from the side, some with a spinal deformity: what to draw, and how it is drawn.
+"""A gait phantom: side views of people who walk across a room, some with a spinal deformity.
 
-Two cues tell the classes apart, and either can be switched off.
+Two cues distinguish the classes, and either can be switched off.
 
-static Patients with a deformity lean further forward: every single frame shows it, whatever their order.
-
-dynamic Everybody deviates from an even walk by a few hundredths of a second, alternately ahead and behind. Controls do
-    so slowly, about once per stride. With a deformity, part of the deviation comes in surges, about five per second,
-    each fast and then nearly halted. Cadence, stride, path and the frequency of each pose have the same distribution in
-    both classes: only the change from one frame to the next differs.
+- static: Patients with a deformity lean further forward. Every single frame shows it, whatever their order.
+- dynamic: Everybody deviates from an even walk by a few hundredths of a second, alternately ahead and behind. Controls
+  do so slowly, about once per stride. With a deformity, part of the deviation comes in surges, about five per second,
+  each fast and then nearly halted. Cadence, stride, path and the frequency of each pose have the same distribution in
+  both classes: only the change from one frame to the next differs.
 
 A cue that is switched off has the same distribution in both classes. `medvid_standard.phantoms.walker` defines how a
 body walks, `medvid_standard.phantoms.figure` and `medvid_standard.phantoms.room` what it looks like.
@@ -20,8 +19,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from medvid_standard.phantoms.checks import Checker
-from medvid_standard.phantoms.figure import Figure, Floats, Looks, draw_looks, in_pixels
+from medvid_standard.phantoms.checks import SettingsChecker
+from medvid_standard.phantoms.figure import Figure, Floats, PersonAppearance, project_joints, sample_appearance
 from medvid_standard.phantoms.kept import kept
 from medvid_standard.phantoms.room import draw_backdrop, draw_room
 from medvid_standard.phantoms.walker import Doubles, Joints, Style, joints, standing
@@ -41,13 +40,13 @@ _DRIFT_LAG_S = (0.03, 0.045)
 _SURGE_S = (0.17, 0.23)  # period of the surges
 _SURGE_DEPTH = (0.6, 0.72)  # how much faster and slower than average; below 1 with the drift, so nobody steps back
 _MARGIN_M = 1.0  # room that the outline of a walker needs beyond the path of the hips
-_SKIRTING = 0.80  # where wall and floor meet, as a fraction of the picture's height
-_FURTHER = 0.025  # how much higher an assistant's feet are, as a fraction of the picture's height
+_FLOOR_LINE = 0.80  # where wall and floor meet, as a fraction of the image height
+_ASSISTANT_OFFSET = 0.025  # how much higher an assistant's feet are, as a fraction of the image height
 
 
 @dataclass(kw_only=True)
 class GaitPhantomConfig:
-    """Who walks in the gait phantom, and what tells the classes apart.
+    """Settings of the gait phantom: the patients, and the cues that distinguish the classes.
 
     Attributes:
         cue: "both", "static" (trunk lean only) or "dynamic" (surging gait only).
@@ -58,7 +57,7 @@ class GaitPhantomConfig:
         frames: frames per video, at 30 per second.
         size: height and width in pixels.
         difficulty: 0 is easy; at 1 the difference in lean is 0.3 times as large, and surges are 0.45 times as strong.
-        assistants: share of videos in which a taller person walks alongside or stands by.
+        assistants: fraction of videos in which a taller person walks alongside or stands by.
         seed: seed of the random generator; the same seed and settings give the same cases.
     """
 
@@ -79,7 +78,7 @@ class GaitPhantomConfig:
 
     def validate(self) -> None:
         """Raise ConfigError naming the first field that cannot be used, its value and what is allowed."""
-        checker = Checker("gait phantom")
+        checker = SettingsChecker("gait phantom")
         checker.check_choice("cue", self.cue, CUES)
         checker.check_choice("setting", self.setting, SETTINGS)
         checker.check_number("patients", self.patients, 1, 1_000_000)
@@ -100,11 +99,11 @@ class Person:
         style: how they walk.
         phase: of the gait cycle in each frame [T]; see `medvid_standard.phantoms.walker`.
         place_m: offset added to the distance walked, along the direction of walking.
-        ground: row of the picture at their feet.
+        ground: image row at their feet.
         stands: whether they stand still instead of walking.
     """
 
-    looks: Looks
+    looks: PersonAppearance
     style: Style
     phase: tuple[float, ...]
     place_m: float
@@ -114,7 +113,7 @@ class Person:
 
 @dataclass(frozen=True, kw_only=True)
 class Walk:
-    """One video: a pure function of its fields, and hashable.
+    """The parameters of one video, which determine it completely. It is hashable, so that frames can be cached.
 
     Attributes:
         size: height and width in pixels.
@@ -122,7 +121,7 @@ class Walk:
         patient: who is filmed.
         assistant: who accompanies them, further from the camera; None for nobody.
         setting: one of `SETTINGS`.
-        direction: 1 to the right of the picture, -1 to the left.
+        direction: 1 to the right of the image, -1 to the left.
         scale: pixels per metre.
         cycle_s: mean duration of a stride.
         room: random seed of the room.
@@ -153,18 +152,19 @@ class Walk:
         return self.patient.style.stride * self.patient.looks.height_m / self.cycle_s
 
 
-def draw_patient(config: GaitPhantomConfig, number: int) -> tuple[Walk, ...]:
-    """Draw the parameters of all videos of a patient; the result does not depend on the number of patients."""
-    rng = np.random.default_rng([config.seed, number])
-    label = number % 2
-    looks = draw_looks(rng)
-    easy = 1.0 - 0.7 * config.difficulty
+def draw_patient(config: GaitPhantomConfig, patient_index: int) -> tuple[Walk, ...]:
+    """Sample the parameters of all videos of a patient; the result does not depend on the number of patients."""
+    rng = np.random.default_rng([config.seed, patient_index])
+    label = patient_index % 2
+    looks = sample_appearance(rng)
+    lean_gap_scale = 1.0 - 0.7 * config.difficulty
     # without the static cue, both classes are drawn from the mixture of the two
-    side = label if config.cue != "dynamic" else int(rng.integers(2))
-    spread = float(np.clip(rng.standard_normal(), -2.5, 2.5)) * _LEAN_SD_DEG
+    lean_class = label if config.cue != "dynamic" else int(rng.integers(2))
+    lean_offset_deg = float(np.clip(rng.standard_normal(), -2.5, 2.5)) * _LEAN_SD_DEG
     style = Style(
         reach=float(rng.uniform(0.72, 1.02)), arm_swing=float(rng.uniform(0.5, 1.2)),
-        lean_deg=_LEAN_DEG + (side - 0.5) * _LEAN_GAP_DEG * easy + spread, kyphosis=float(rng.uniform(0.004, 0.03)),
+        lean_deg=_LEAN_DEG + (lean_class - 0.5) * _LEAN_GAP_DEG * lean_gap_scale + lean_offset_deg,
+        kyphosis=float(rng.uniform(0.004, 0.03)),
         slump_deg=float(rng.uniform(-2.0, 12.0)), arms_held=config.setting == "laboratory",
     )  # fmt: skip
     cycle_s = float(rng.uniform(1.0, 1.3))
@@ -173,25 +173,36 @@ def draw_patient(config: GaitPhantomConfig, number: int) -> tuple[Walk, ...]:
     )
     surge_lag_s = depth * surge_s / (2 * np.pi)
     calm_lag_s = float(np.hypot(drift_lag_s, surge_lag_s))  # a control deviates as far overall
-    tall = float(rng.uniform(0.66, 0.76))  # as a share of the picture's height
-    videos = int(rng.integers(config.videos_per_patient[0], config.videos_per_patient[1] + 1))
-    surges = label == 1 and config.cue != "static"
-    made = []
-    for video in range(videos):
-        rng = np.random.default_rng([config.seed, number, video + 1])
-        even = float(rng.uniform()) + np.arange(config.frames) / (FPS * cycle_s)
-        slow = _waves(rng, config.frames, drift_s)
-        fast = _waves(rng, config.frames, surge_s) * (1.0 - 0.55 * config.difficulty)
-        lag_s = drift_lag_s * slow + surge_lag_s * fast if surges else calm_lag_s * slow
+    height_fraction = float(rng.uniform(0.66, 0.76))  # of the image
+    num_videos = int(rng.integers(config.videos_per_patient[0], config.videos_per_patient[1] + 1))
+    has_surges = label == 1 and config.cue != "static"
+    walks = []
+    for video in range(num_videos):
+        rng = np.random.default_rng([config.seed, patient_index, video + 1])
+        even_phase = float(rng.uniform()) + np.arange(config.frames) / (FPS * cycle_s)
+        slow = _sample_waves(rng, config.frames, drift_s)
+        fast = _sample_waves(rng, config.frames, surge_s) * (1.0 - 0.55 * config.difficulty)
+        lag_s = drift_lag_s * slow + surge_lag_s * fast if has_surges else calm_lag_s * slow
         patient = Person(
-            looks=looks, style=style, phase=tuple((even + lag_s / cycle_s).tolist()), place_m=0.0,
+            looks=looks, style=style, phase=tuple((even_phase + lag_s / cycle_s).tolist()), place_m=0.0,
             ground=config.size[0] * float(rng.uniform(0.90, 0.95)),
         )  # fmt: skip
-        made.append(_film(config, rng, patient, even, label, cycle_s, tall, (config.seed, number, video + 1)))
-    return tuple(made)
+        walks.append(
+            _compose_walk(
+                config,
+                rng,
+                patient,
+                even_phase,
+                label,
+                cycle_s,
+                height_fraction,
+                (config.seed, patient_index, video + 1),
+            )
+        )
+    return tuple(walks)
 
 
-def _waves(rng: np.random.Generator, frames: int, period_s: float) -> Doubles:
+def _sample_waves(rng: np.random.Generator, frames: int, period_s: float) -> Doubles:
     """Return waves between -1 and 1 [T], each of nearly that period, starting at a random phase."""
     times = np.arange(frames) / FPS
     count = int(times[-1] / (0.9 * period_s)) + 3
@@ -199,63 +210,65 @@ def _waves(rng: np.random.Generator, frames: int, period_s: float) -> Doubles:
     return np.asarray(np.sin(2 * np.pi * np.interp(times, starts, np.arange(count + 1))))
 
 
-def _film(
-    config: GaitPhantomConfig, rng: np.random.Generator, patient: Person, even: Doubles, label: int, cycle_s: float,
-    tall: float, stream: tuple[int, ...],
+def _compose_walk(
+    config: GaitPhantomConfig, rng: np.random.Generator, patient: Person, even_phase: Doubles, label: int,
+    cycle_s: float, height_fraction: float, noise_seed: tuple[int, ...],
 ) -> Walk:  # fmt: skip
-    """Place camera and assistant: the path of an even walk lies roughly in the middle of the picture."""
+    """Place camera and assistant, so that the path of an even walk is roughly centred in the image."""
     height, width = config.size
     stride_m = patient.style.stride * patient.looks.height_m
-    way_m = stride_m * float(even[-1] - even[0])
-    scale = min(tall * height / patient.looks.height_m, width / (way_m + _MARGIN_M))
-    spare_m = width / scale - way_m - _MARGIN_M
-    middle_m = stride_m * float(even[0] + even[-1]) / 2
+    distance_m = stride_m * float(even_phase[-1] - even_phase[0])
+    scale = min(height_fraction * height / patient.looks.height_m, width / (distance_m + _MARGIN_M))
+    spare_m = width / scale - distance_m - _MARGIN_M
+    middle_m = stride_m * float(even_phase[0] + even_phase[-1]) / 2
     place_m = float(rng.uniform(-0.5, 0.5)) * spare_m - middle_m
     placed = replace(patient, place_m=place_m)
     assistant = None
     if rng.random() < config.assistants:
-        assistant = _assistant(rng, placed, stride_m / cycle_s, even, cycle_s, width / scale, height)
+        assistant = _sample_assistant(rng, placed, stride_m / cycle_s, even_phase, cycle_s, width / scale, height)
     return Walk(
         size=config.size, label=label, patient=placed, assistant=assistant, setting=config.setting,
-        direction=int(rng.choice((-1, 1))), scale=scale, cycle_s=cycle_s, room=stream[:2],
-        noise=float(rng.uniform(1.5, 5.0)), stream=stream,
+        direction=int(rng.choice((-1, 1))), scale=scale, cycle_s=cycle_s, room=noise_seed[:2],
+        noise=float(rng.uniform(1.5, 5.0)), stream=noise_seed,
     )  # fmt: skip
 
 
-def _assistant(
-    rng: np.random.Generator, patient: Person, speed_m_s: float, even: Doubles, cycle_s: float, width_m: float,
+def _sample_assistant(
+    rng: np.random.Generator, patient: Person, speed_m_s: float, even_phase: Doubles, cycle_s: float, width_m: float,
     height: int,
 ) -> Person:  # fmt: skip
     """A taller person, a step further from the camera, who walks alongside or stands by; never hurried or surging."""
-    tall = patient.looks.height_m * float(rng.uniform(1.07, 1.16))
-    looks = draw_looks(rng, (tall, tall))
+    height_m = patient.looks.height_m * float(rng.uniform(1.07, 1.16))
+    looks = sample_appearance(rng, (height_m, height_m))
     style = Style(reach=float(rng.uniform(0.85, 1.0)), arm_swing=0.8, lean_deg=float(rng.uniform(1.0, 6.0)))
-    phase = float(rng.uniform()) + (even - even[0]) * cycle_s * speed_m_s / (style.stride * tall)
+    phase = float(rng.uniform()) + (even_phase - even_phase[0]) * cycle_s * speed_m_s / (style.stride * height_m)
     behind_m = float(rng.choice((-1.0, 1.0))) * float(rng.uniform(0.55, 0.9))
-    start_m = patient.place_m + patient.style.stride * patient.looks.height_m * float(even[0])
+    start_m = patient.place_m + patient.style.stride * patient.looks.height_m * float(even_phase[0])
     stands = bool(rng.random() < 0.4)
-    place_m = float(rng.uniform(-0.4, 0.4)) * width_m if stands else start_m + behind_m - style.stride * tall * phase[0]
+    place_m = (
+        float(rng.uniform(-0.4, 0.4)) * width_m if stands else start_m + behind_m - style.stride * height_m * phase[0]
+    )
     return Person(
         looks=looks, style=style, phase=tuple(phase.tolist()), place_m=float(place_m),
-        ground=patient.ground - _FURTHER * height, stands=stands,
+        ground=patient.ground - _ASSISTANT_OFFSET * height, stands=stands,
     )  # fmt: skip
 
 
-def body(person: Person) -> Joints:
+def compute_body_joints(person: Person) -> Joints:
     """Joints of a person in each frame, name → [T, 2] in body heights, as in `medvid_standard.phantoms.walker`.
 
-    x is measured from the middle of the picture, along the direction of walking.
+    x is measured from the middle of the image, along the direction of walking.
     """
     phase = np.array(person.phase)
-    found = standing(len(phase), person.style) if person.stands else joints(phase, person.style)
+    positions = standing(len(phase), person.style) if person.stands else joints(phase, person.style)
     shift = np.array([person.place_m / person.looks.height_m, 0.0])
-    return {name: place + shift for name, place in found.items()}
+    return {name: position + shift for name, position in positions.items()}
 
 
-def picture_joints(walk: Walk, person: Person) -> Joints:
+def compute_image_joints(walk: Walk, person: Person) -> Joints:
     """Joints of a person in pixels, name → [T, 2] (column, row)."""
     origin = (walk.size[1] / 2, person.ground)
-    return in_pixels(body(person), person.looks.height_m, walk.scale, walk.direction, origin)
+    return project_joints(compute_body_joints(person), person.looks.height_m, walk.scale, walk.direction, origin)
 
 
 SHOWN = ("shoulder", "elbow", "wrist", "hip", "knee", "ankle", "heel", "toe")
@@ -265,20 +278,18 @@ SHOWN = ("shoulder", "elbow", "wrist", "hip", "knee", "ankle", "heel", "toe")
 @kept
 def shown_joints(walk: Walk) -> Floats:
     """Return where the patient's joints are in the video, float32 [T,17,2]: x and y, 0 at the first pixel's centre."""
-    places = _scene(walk).joints[-1]
-    found = [
-        (places["crown"] + places["chin"]) / 2,
-        *(places[f"{s}_{name}"] for name in SHOWN for s in ("left", "right")),
-    ]
-    return np.asarray(np.stack(found, 1) - 0.5, np.float32)
+    positions = _scene(walk).joints[-1]
+    nose = (positions["crown"] + positions["chin"]) / 2
+    limbs = [positions[f"{side}_{name}"] for name in SHOWN for side in ("left", "right")]
+    return np.asarray(np.stack([nose, *limbs], 1) - 0.5, np.float32)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Truth:
-    """Where the patient is.
+class WalkGroundTruth:
+    """The exact position of the patient in every frame.
 
     Attributes:
-        mask: share of each pixel that the patient covers [T, H, W], 0 to 1.
+        mask: fraction of each pixel that the patient covers [T, H, W], 0 to 1.
         box: left, top, right, bottom of the pixels that are more than half covered [T, 4], right and bottom exclusive.
         joints: name → [T, 2], column and row in pixels.
     """
@@ -288,7 +299,7 @@ class Truth:
     joints: Joints
 
 
-def truth(walk: Walk) -> Truth:
+def truth(walk: Walk) -> WalkGroundTruth:
     """Return mask, box and joints of the patient in every frame; nobody stands in front of them."""
     scene = _scene(walk)
     mask = np.zeros((walk.frames, *walk.size), np.float32)
@@ -297,66 +308,71 @@ def truth(walk: Walk) -> Truth:
         scene.people[-1].paint(blank, cover, scene.joints[-1], frame)
     box = np.zeros((walk.frames, 4), np.int64)
     for frame, inside in enumerate(mask > 0.5):
-        columns, rows = np.flatnonzero(inside.any(0)), np.flatnonzero(inside.any(1))
+        columns = np.flatnonzero(inside.any(0))
+        rows = np.flatnonzero(inside.any(1))
         box[frame] = columns[0], rows[0], columns[-1] + 1, rows[-1] + 1
-    return Truth(mask=mask, box=box, joints=scene.joints[-1])
+    return WalkGroundTruth(mask=mask, box=box, joints=scene.joints[-1])
 
 
-class _Scene:
-    """What all frames of a video share."""
+class _WalkScene:
+    """The renderer of one video. It holds the background, the people and their joints; the patient comes last."""
 
     def __init__(self, walk: Walk) -> None:
-        shown = [person for person in (walk.assistant, walk.patient) if person is not None]
+        persons = [person for person in (walk.assistant, walk.patient) if person is not None]
         self.walk = walk
         rng = np.random.default_rng((*walk.room, 2**31))  # no video has this number
-        plain = walk.setting == "laboratory"
-        self.room = draw_backdrop(rng, walk.size) if plain else draw_room(rng, walk.size, _SKIRTING * walk.size[0])
+        is_plain = walk.setting == "laboratory"
+        self.room = draw_backdrop(rng, walk.size) if is_plain else draw_room(rng, walk.size, _FLOOR_LINE * walk.size[0])
         self.people = [
             Figure(person.looks, 0.0 if person.stands else person.style.kyphosis, walk.scale, walk.direction)
-            for person in shown
+            for person in persons
         ]
-        self.joints = [picture_joints(walk, person) for person in shown]
-        self.grounds = [person.ground for person in shown]
+        self.joints = [compute_image_joints(walk, person) for person in persons]
+        self.grounds = [person.ground for person in persons]
 
     def draw(self, frame: int) -> Bytes:
         """One frame [H, W, 3]."""
         canvas = self.room.copy()
-        cover = np.zeros(self.walk.size, np.float32)
-        for places, ground in zip(self.joints, self.grounds, strict=True):
-            self._shadow(canvas, places, ground, frame)
-        for figure, places in zip(self.people, self.joints, strict=True):
-            figure.paint(canvas, cover, places, frame)
+        coverage = np.zeros(self.walk.size, np.float32)
+        for joints_px, ground in zip(self.joints, self.grounds, strict=True):
+            self._add_shadow(canvas, joints_px, ground, frame)
+        for figure, joints_px in zip(self.people, self.joints, strict=True):
+            figure.paint(canvas, coverage, joints_px, frame)
         rng = np.random.default_rng((*self.walk.stream, frame))
         canvas += rng.standard_normal(canvas.shape, dtype=np.float32) * np.float32(self.walk.noise / 255.0)
         canvas *= np.float32(1.0 + 0.006 * rng.standard_normal())  # the lamps flicker
         return np.asarray(np.clip(canvas * 255.0 + 0.5, 0.0, 255.0), dtype=np.uint8)
 
-    def _shadow(self, canvas: Floats, places: Joints, ground: float, frame: int) -> None:
+    def _add_shadow(self, canvas: Floats, joints_px: Joints, ground: float, frame: int) -> None:
         """Darken the floor below hips and feet."""
-        top = int(_SKIRTING * self.walk.size[0])
+        top = int(_FLOOR_LINE * self.walk.size[0])
         rows = np.arange(top, self.walk.size[0], dtype=np.float32)[:, None] - np.float32(ground)
         columns = np.arange(self.walk.size[1], dtype=np.float32)
-        unit = self.walk.scale
-        dark = np.zeros((len(rows), len(columns)), np.float32)
-        for name, wide, depth in (("hips", 0.33, 0.22), ("right_ball", 0.13, 0.3), ("left_ball", 0.13, 0.3)):
-            place = places[name][frame]
-            lifted = 1.0 if name == "hips" else float(np.exp((place[1] - ground) / (0.06 * unit)))
-            far = ((columns - place[0]) / (wide * unit)) ** 2 + (rows / (0.05 * unit)) ** 2
-            dark += np.float32(depth * min(lifted, 1.0)) * np.exp(-far)
-        canvas[top:] *= (1.0 - np.minimum(dark, 0.6))[..., None]
+        pixels_per_m = self.walk.scale
+        shadow = np.zeros((len(rows), len(columns)), np.float32)
+        for name, radius_m, strength in (("hips", 0.33, 0.22), ("right_ball", 0.13, 0.3), ("left_ball", 0.13, 0.3)):
+            position = joints_px[name][frame]
+            contact = 1.0 if name == "hips" else float(np.exp((position[1] - ground) / (0.06 * pixels_per_m)))
+            squared_distance = ((columns - position[0]) / (radius_m * pixels_per_m)) ** 2 + (
+                rows / (0.05 * pixels_per_m)
+            ) ** 2
+            shadow += np.float32(strength * min(contact, 1.0)) * np.exp(-squared_distance)
+        canvas[top:] *= (1.0 - np.minimum(shadow, 0.6))[..., None]
 
 
-_scene = functools.lru_cache(maxsize=32)(_Scene)
+_scene = functools.lru_cache(maxsize=32)(_WalkScene)
 
 
 def render(walk: Walk, frames: Sequence[int] | None = None) -> Bytes:
-    """Draw the requested frames of a video (None: all) [T, H, W, 3], colours in 0 to 255.
+    """Render the requested frames of a video (None: all) [T, H, W, 3], colours in 0 to 255.
 
-    Frames are drawn one by one, so a short clip of a long video costs no more than its own frames.
+    Frames are rendered one by one, so a short clip of a long video costs no more than its own frames.
     """
-    return np.stack([_draw(walk, int(frame)) for frame in (range(walk.frames) if frames is None else frames)])
+    if frames is None:
+        frames = range(walk.frames)
+    return np.stack([_render_frame(walk, int(frame)) for frame in frames])
 
 
 @kept
-def _draw(walk: Walk, frame: int) -> Bytes:
+def _render_frame(walk: Walk, frame: int) -> Bytes:
     return _scene(walk).draw(frame)

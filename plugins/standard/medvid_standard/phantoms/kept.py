@@ -1,4 +1,4 @@
-"""What was drawn is kept while there is room: a training reads every clip in every epoch."""
+"""An in-memory cache of rendered phantom arrays, because training reads every clip in every epoch."""
 
 import multiprocessing
 import os
@@ -16,28 +16,33 @@ from cachetools.keys import hashkey
 from medvid.system.clocks import filling_a_cache
 from medvid.system.workers import Share
 
-_WORKER = multiprocessing.current_process().name != "MainProcess"
-_RANKS = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-_SHARE = Share.here()
+_IS_LOADER_WORKER = multiprocessing.current_process().name != "MainProcess"
+_NUM_LOCAL_RANKS = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+_RESOURCES = Share.here()
 
-BYTES = min(int(_SHARE.memory + _SHARE.used_memory) // 12, 2**31 // _RANKS) // (4 if _WORKER else 1)
-"""The room for all that is kept in a process. The ranks on a machine share it; a loading process gets a quarter."""
+CACHE_BYTES = min(int(_RESOURCES.memory + _RESOURCES.used_memory) // 12, 2**31 // _NUM_LOCAL_RANKS) // (
+    4 if _IS_LOADER_WORKER else 1
+)
+"""The cache size of one process: a twelfth of its memory, and at most 2 GiB for all ranks of a machine together.
+
+A data loader worker gets a quarter of that.
+"""
 
 
-# What goes when it is full is chosen at random: with epochs longer than the cache, the oldest is what is read next.
-_KEPT: Any = RRCache(BYTES, random.Random(0).choice, attrgetter("nbytes"))
+# Eviction is random: if an epoch does not fit into the cache, LRU would evict exactly what is read next.
+_CACHE: Any = RRCache(CACHE_BYTES, random.Random(0).choice, attrgetter("nbytes"))
 _LOCK = threading.Lock()
 
 
-def kept[**P, T: np.ndarray](draw: Callable[P, T]) -> Callable[P, T]:
-    """Make a function that draws an array return the same read-only array again, as long as it is kept."""
+def kept[**P, T: np.ndarray](render: Callable[P, T]) -> Callable[P, T]:
+    """Memoise a function that renders an array. Callers share the array, so it is made read-only."""
 
-    @wraps(draw)
-    def frozen(*args: P.args, **kwargs: P.kwargs) -> T:
+    @wraps(render)
+    def render_read_only(*args: P.args, **kwargs: P.kwargs) -> T:
         with filling_a_cache():
-            drawn = draw(*args, **kwargs)
-        drawn.setflags(write=False)
-        return drawn
+            array = render(*args, **kwargs)
+        array.setflags(write=False)
+        return array
 
-    key = partial(hashkey, f"{draw.__module__}.{draw.__qualname__}")
-    return cast(Callable[P, T], cached(_KEPT, key, _LOCK)(frozen))
+    key = partial(hashkey, f"{render.__module__}.{render.__qualname__}")
+    return cast(Callable[P, T], cached(_CACHE, key, _LOCK)(render_read_only))

@@ -1,9 +1,9 @@
-"""Clips of beating hearts with questions that only motion can answer: what to draw, and how it is drawn.
+"""An echo phantom for tasks that can only be solved from motion, such as frame order or ejection fraction.
 
-The pictures are those of the echo phantom (`medvid_standard.phantoms.echo`), but what a single frame shows is drawn
-independently of the answer: the mean size of the heart, its wall, position, machine and rate do not depend on how much
-it ejects, and a clip starts anywhere in the beat. `medvid_standard.datasets.layouts.motion_phantom` makes the
-questions.
+The images are those of the echo phantom (`medvid_standard.phantoms.echo`), but what a single frame shows is sampled
+independently of the label: the mean size of the heart, its wall, position, machine and rate do not depend on how much
+it ejects, and a clip starts anywhere in the beat. `medvid_standard.datasets.layouts.motion_phantom` builds the tasks,
+which the settings call questions.
 """
 
 import math
@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from medvid_standard.phantoms import speckle
-from medvid_standard.phantoms.checks import Checker
+from medvid_standard.phantoms.checks import SettingsChecker
 from medvid_standard.phantoms.echo import VENDORS, Bytes, EchoCase, _Scene, find_activation
 from medvid_standard.phantoms.heart import LeftVentricle, volume_curve
 from medvid_standard.phantoms.kept import kept
@@ -22,7 +22,7 @@ from medvid_standard.phantoms.speckle import STYLES
 
 Doubles = npt.NDArray[np.float64]
 
-LENGTHS = {
+DEFAULT_CLIP_LENGTHS = {
     "order": (16, 1),
     "ejection_fraction": (16, 1),
     "study": (16, 1),
@@ -33,12 +33,12 @@ LENGTHS = {
 }
 """The questions, with the default frames and beats of a clip (for ``progression``: of a visit)."""
 
-_LEAST_BEATS = {"arrhythmia": 3, "stall": 2}
+_MIN_BEATS = {"arrhythmia": 3, "stall": 2}
 
 
 @dataclass(kw_only=True)
 class MotionPhantomConfig:
-    """What the motion phantom asks and draws.
+    """Settings of the motion phantom.
 
     Attributes:
         question: "order", "ejection_fraction", "study", "arrhythmia", "stall", "phase" or "progression".
@@ -53,7 +53,7 @@ class MotionPhantomConfig:
         heart_rate_bpm: lowest and highest usual heart rate.
         ejection_fraction: lowest and highest ejection fraction in percent (at the first visit, for "progression").
         noise_db: electronic noise in addition to that of the vendor's machine.
-        abnormal_fraction: share of abnormal clips for "arrhythmia" and "stall".
+        abnormal_fraction: fraction of abnormal clips for "arrhythmia" and "stall".
         visits: minimum and maximum number of visits in a history ("progression").
         visit_interval_days: mean time between visits; the visit to be predicted comes exactly this long after the last.
         slope_per_year: mean and standard deviation, over patients, of the yearly drift of the ejection fraction, in
@@ -90,7 +90,7 @@ class MotionPhantomConfig:
     @property
     def length(self) -> tuple[int, int]:
         """Frames and beats of a clip (of a visit)."""
-        frames, beats = LENGTHS[self.question]
+        frames, beats = DEFAULT_CLIP_LENGTHS[self.question]
         return (
             self.frames if self.frames is not None else frames,
             self.beats if self.beats is not None else beats,
@@ -98,12 +98,12 @@ class MotionPhantomConfig:
 
     def validate(self) -> None:
         """Raise ConfigError naming the first field that cannot be used, its value and what is allowed."""
-        checker = Checker("motion phantom")
-        checker.check_choice("question", self.question, tuple(LENGTHS))
+        checker = SettingsChecker("motion phantom")
+        checker.check_choice("question", self.question, tuple(DEFAULT_CLIP_LENGTHS))
         checker.check_choice("vendor", self.vendor, ("mixed", *VENDORS))
         checker.check_number("patients", self.patients, 1, 1_000_000)
         frames, beats = self.length
-        checker.check_number("beats", beats, _LEAST_BEATS.get(self.question, 1), 1000)
+        checker.check_number("beats", beats, _MIN_BEATS.get(self.question, 1), 1000)
         checker.check_number("frames", frames, 8 * beats, 10_000, f" (8 frames for each of {beats} beats)")
         checker.check_pair("size", self.size, 32, 2048)
         checker.check_number("seed", self.seed, 0, 2**63 - 1)
@@ -147,14 +147,18 @@ class Anatomy:
 
         A healthy wall shortens the radius by c and the length by l c, so EF = 1 - (1 - c)^2 (1 - l c).
         """
-        low, high = 0.0, 1.0
-        for _ in range(50):
+        low = 0.0
+        high = 1.0
+        for _ in range(50):  # bisection
             c = (low + high) / 2
-            ejects = 1.0 - (1.0 - c) ** 2 * (1.0 - self.longitudinal * c)
-            low, high = (c, high) if 100.0 * ejects < ejection_fraction else (low, c)
-        mean = 1.0 - self._mean_fullness()  # activation
-        radius = self.radius_mm / (1.0 - low * mean)
-        length = self.length_mm / (1.0 - self.longitudinal * low * mean)
+            ejected = 1.0 - (1.0 - c) ** 2 * (1.0 - self.longitudinal * c)
+            if 100.0 * ejected < ejection_fraction:
+                low = c
+            else:
+                high = c
+        mean_activation = 1.0 - self._mean_fullness()
+        radius = self.radius_mm / (1.0 - low * mean_activation)
+        length = self.length_mm / (1.0 - self.longitudinal * low * mean_activation)
         septum, lateral = (
             math.sqrt(radius**2 + (2 * self.radius_mm + wall) * wall * self.length_mm / length) - radius
             for wall in (self.septum_mm, self.lateral_mm)
@@ -170,34 +174,35 @@ class Anatomy:
 
     def shifted(self, rng: np.random.Generator) -> Anatomy:
         """Return the same patient after repositioning the probe."""
-        x, z = self.apex_mm[0] + rng.uniform(-2.0, 2.0), self.apex_mm[1] + rng.uniform(-2.0, 2.0)
+        x = self.apex_mm[0] + rng.uniform(-2.0, 2.0)
+        z = self.apex_mm[1] + rng.uniform(-2.0, 2.0)
         return replace(self, apex_mm=(float(x), float(z)), tilt_rad=self.tilt_rad + float(rng.uniform(-0.04, 0.04)))
 
 
 def draw_anatomy(rng: np.random.Generator, config: MotionPhantomConfig) -> Anatomy:
-    """Draw a patient and the ultrasound machine."""
+    """Sample a patient and the ultrasound machine."""
     vendor = str(rng.choice(VENDORS)) if config.vendor == "mixed" else config.vendor
-    slender = rng.uniform(1.55, 1.95)  # length over diameter
+    aspect_ratio = rng.uniform(1.55, 1.95)  # length over diameter
     volume_ml = rng.uniform(55.0, 120.0)
-    radius = (volume_ml * 1000.0 / (0.746 * math.pi * 2.0 * slender)) ** (1 / 3)  # as in the echo phantom
-    wall = rng.uniform(7.0, 14.0)
+    radius = (volume_ml * 1000.0 / (0.746 * math.pi * 2.0 * aspect_ratio)) ** (1 / 3)  # as in the echo phantom
+    wall_mm = rng.uniform(7.0, 14.0)
     apex = (float(rng.uniform(-2.0, 8.0)), float(rng.uniform(19.0, 27.0)))
     return Anatomy(
-        vendor=vendor, heart_rate_bpm=float(rng.uniform(*config.heart_rate_bpm)), length_mm=2.0 * slender * radius,
-        radius_mm=radius, septum_mm=wall + float(rng.uniform(-1.0, 2.0)), lateral_mm=wall,
+        vendor=vendor, heart_rate_bpm=float(rng.uniform(*config.heart_rate_bpm)), length_mm=2.0 * aspect_ratio * radius,
+        radius_mm=radius, septum_mm=wall_mm + float(rng.uniform(-1.0, 2.0)), lateral_mm=wall_mm,
         longitudinal=float(rng.uniform(0.35, 0.5)), apex_mm=apex, tilt_rad=float(np.deg2rad(rng.uniform(-10.0, 2.0))),
-        depth_mm=(apex[1] + 2.0 * slender * radius + float(rng.uniform(28.0, 40.0))) * STYLES[vendor].depth_ratio,
+        depth_mm=(apex[1] + 2.0 * aspect_ratio * radius + float(rng.uniform(28.0, 40.0))) * STYLES[vendor].depth_ratio,
     )  # fmt: skip
 
 
 @dataclass(frozen=True, kw_only=True)
 class Recording:
-    """What the probe sees from one position: a pure function of its fields, and hashable.
+    """The parameters of one clip, which determine it completely. It is hashable, so that the video can be cached.
 
     Attributes:
-        heart: anatomy, machine, number of frames and frame rate, as the echo phantom draws them.
+        heart: anatomy, machine, number of frames and frame rate, as a case of the echo phantom.
         stream: random seed of the speckle, the noise and the drift of the probe.
-        fullness: share of the stroke volume in the ventricle in each frame [T].
+        fullness: fraction of the stroke volume in the ventricle in each frame [T].
         opening: of the mitral valve in each frame [T].
         noise_db: electronic noise in addition to that of the machine.
     """
@@ -242,11 +247,11 @@ def record(
         opening: a fixed state of the mitral valve, so that it reveals nothing; None: it follows the inflow.
     """
     times = frame_times(config, anatomy.heart_rate_bpm)
-    shown = times if heart_time_s is None else heart_time_s
-    fullness = rhythm.fullness(shown)
-    valve = rhythm.opening(shown) if opening is None else np.full(len(times), opening)
+    rhythm_times_s = times if heart_time_s is None else heart_time_s
+    fullness = rhythm.fullness(rhythm_times_s)
+    valve = rhythm.opening(rhythm_times_s) if opening is None else np.full(len(times), opening)
     return Recording(
-        heart=_heart(config, anatomy, anatomy.ventricle(ejection_fraction), fullness),
+        heart=_make_echo_case(config, anatomy, anatomy.ventricle(ejection_fraction), fullness),
         stream=stream,
         fullness=tuple(fullness.tolist()),
         opening=tuple(valve.tolist()),
@@ -254,7 +259,9 @@ def record(
     )
 
 
-def _heart(config: MotionPhantomConfig, anatomy: Anatomy, ventricle: LeftVentricle, fullness: Doubles) -> EchoCase:
+def _make_echo_case(
+    config: MotionPhantomConfig, anatomy: Anatomy, ventricle: LeftVentricle, fullness: Doubles
+) -> EchoCase:
     """The patient in the form that the echo phantom expects."""
     frames, beats = config.length
     edv, esv = (float(volume) for volume in ventricle.volume_ml(np.array([0.0, 1.0], np.float32)))
@@ -271,7 +278,7 @@ def _heart(config: MotionPhantomConfig, anatomy: Anatomy, ventricle: LeftVentric
 
 @kept
 def render(recording: Recording) -> Bytes:
-    """Draw a recording: video [T, H, W], grey in 0 to 255."""
+    """Render a recording: video [T, H, W], grey in 0 to 255."""
     heart = recording.heart
     rng = np.random.default_rng(recording.stream)
     scene = _Scene(heart, rng)
@@ -279,4 +286,4 @@ def render(recording: Recording) -> Bytes:
     volumes_ml = heart.esv_ml + np.array(recording.fullness) * (heart.edv_ml - heart.esv_ml)
     scene.activation = find_activation(heart.ventricle, volumes_ml)
     scene.opening = np.array(recording.opening, np.float32)[:, None, None]
-    return scene.draw_all(rng)
+    return scene.render_all_frames(rng)

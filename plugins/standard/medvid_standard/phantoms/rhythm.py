@@ -1,4 +1,4 @@
-"""When a heart beats, and how full its left ventricle is at any time: regular, early, late and irregular beats.
+"""Heart rhythm, and the resulting volume of the left ventricle over time: regular, early, late and irregular beats.
 
 The course of one beat is that of `medvid_standard.phantoms.heart.volume_curve`, which a regular rhythm repeats exactly.
 It differs from its reverse by more than the length of systole: ejection is one smooth fall, filling a fast rise, a rest
@@ -12,14 +12,16 @@ import numpy as np
 import numpy.typing as npt
 
 from medvid_core.arrays import Bools, Integers
-from medvid_standard.phantoms.heart import ISOVOLUMIC_CONTRACTION_S, ISOVOLUMIC_RELAXATION_S, smooth, systole_s
+from medvid_standard.phantoms.heart import ISOVOLUMIC_CONTRACTION_S, ISOVOLUMIC_RELAXATION_S, smoothstep, systole_s
 
 Doubles = npt.NDArray[np.float64]
 
-EARLY = 0.85
-"""A beat that comes sooner than this share of the usual interval cuts short the preceding filling."""
+PREMATURE_FRACTION = 0.85
+"""A beat that comes sooner than this fraction of the usual interval is premature: it cuts the filling short."""
 
-_EARLY_FILLING, _KICK = 0.74, 0.26  # shares of the stroke volume, as in `heart.volume_curve`
+# Fractions of the stroke volume, as in `heart.volume_curve`.
+_EARLY_FILLING = 0.74
+_ATRIAL_KICK = 0.26
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,49 +39,55 @@ class Rhythm:
     heart_rate_bpm: float
 
     def beat(self, time_s: Doubles) -> Integers:
-        """Number of the beat that contains each time [T].
+        """Return the index of the beat that contains each time [T].
 
         Raises:
             ValueError: a time lies outside all beats.
         """
-        number = np.searchsorted(self.r_peaks_s, time_s, side="right") - 1
-        if number.min() < 0 or number.max() >= len(self.r_peaks_s) - 1:
-            first, last = self.r_peaks_s[0], self.r_peaks_s[-1]
+        beat_index = np.searchsorted(self.r_peaks_s, time_s, side="right") - 1
+        if beat_index.min() < 0 or beat_index.max() >= len(self.r_peaks_s) - 1:
+            first = self.r_peaks_s[0]
+            last = self.r_peaks_s[-1]
             raise ValueError(f"Times must lie from {first} to below {last} s, where the beats are.")
-        return np.asarray(number, dtype=np.int64)
+        return np.asarray(beat_index, dtype=np.int64)
 
     def fullness(self, time_s: Doubles) -> Doubles:
-        """Share of the usual stroke volume in the ventricle [T]: 1 at end-diastole, 0 at end-systole."""
-        beat, since = self._since_r(time_s)
+        """Return the fraction of the usual stroke volume in the ventricle [T]: 1 at end-diastole, 0 at end-systole."""
+        beat, since_r_s = self._locate_in_beat(time_s)
         planned = self._planned_s()
         # An early beat starts from the incomplete filling before it.
-        start = np.concatenate([[1.0], self._refilled(self._intervals_s(), planned)])
-        closing = systole_s(self.heart_rate_bpm)
-        ejected = smooth((since - ISOVOLUMIC_CONTRACTION_S) / (closing - ISOVOLUMIC_CONTRACTION_S))
-        return np.asarray(start[beat] * (1.0 - ejected) + self._refilled(since, planned[beat]), dtype=np.float64)
+        start = np.concatenate([[1.0], self._compute_refilled_fraction(self._intervals_s(), planned)])
+        ejection_end_s = systole_s(self.heart_rate_bpm)
+        ejected = smoothstep((since_r_s - ISOVOLUMIC_CONTRACTION_S) / (ejection_end_s - ISOVOLUMIC_CONTRACTION_S))
+        return np.asarray(
+            start[beat] * (1.0 - ejected) + self._compute_refilled_fraction(since_r_s, planned[beat]), dtype=np.float64
+        )
 
     def opening(self, time_s: Doubles) -> Doubles:
         """How far the mitral valve is open [T], 0 to 1, as in `heart.valve_opening`."""
-        beat, since = self._since_r(time_s)
+        beat, since_r_s = self._locate_in_beat(time_s)
         step = 0.01
         planned = self._planned_s()[beat]
-        rise = self._refilled(since + step, planned) - self._refilled(since - step, planned)
+        rise = self._compute_refilled_fraction(since_r_s + step, planned) - self._compute_refilled_fraction(
+            since_r_s - step, planned
+        )
         inflow = np.clip(rise / (2 * step) / 4.0, 0.0, 1.0) ** 0.6
-        after = since - self._filling_s
-        left = self._intervals_s()[beat] - since
-        window = smooth(after / 0.04) * smooth(left / 0.04)
-        return np.asarray(np.where(after < 0, 0.0, np.maximum(inflow, 0.35) * window), dtype=np.float64)
+        since_opening_s = since_r_s - self._filling_s
+        remaining_s = self._intervals_s()[beat] - since_r_s
+        window = smoothstep(since_opening_s / 0.04) * smoothstep(remaining_s / 0.04)
+        return np.asarray(np.where(since_opening_s < 0, 0.0, np.maximum(inflow, 0.35) * window), dtype=np.float64)
 
     def systole(self, time_s: Doubles) -> Bools:
         """Whether the ventricle contracts [T]: from the R peak to the end of ejection."""
-        return np.asarray(self._since_r(time_s)[1] < systole_s(self.heart_rate_bpm), dtype=np.bool_)
+        return np.asarray(self._locate_in_beat(time_s)[1] < systole_s(self.heart_rate_bpm), dtype=np.bool_)
 
     @property
     def _filling_s(self) -> float:
         """From the R peak to the opening of the mitral valve."""
         return systole_s(self.heart_rate_bpm) + ISOVOLUMIC_RELAXATION_S
 
-    def _since_r(self, time_s: Doubles) -> tuple[Integers, Doubles]:
+    def _locate_in_beat(self, time_s: Doubles) -> tuple[Integers, Doubles]:
+        """Return the index of the beat, and the seconds since its R peak, each [T]."""
         beat = self.beat(time_s)
         return beat, np.asarray(time_s - np.array(self.r_peaks_s)[beat], dtype=np.float64)
 
@@ -88,15 +96,16 @@ class Rhythm:
 
     def _planned_s(self) -> Doubles:
         """The interval each beat would have had if it were not cut short by an early beat."""
-        usual, intervals = 60.0 / self.heart_rate_bpm, self._intervals_s()
-        return np.where(intervals < EARLY * usual, usual, intervals)
+        usual_s = 60.0 / self.heart_rate_bpm
+        intervals = self._intervals_s()
+        return np.where(intervals < PREMATURE_FRACTION * usual_s, usual_s, intervals)
 
-    def _refilled(self, since_s: Doubles, planned_s: Doubles) -> Doubles:
-        """Share of the stroke volume that has flowed in: fast filling, then the kick at the end of a full interval."""
-        rest = 60.0 / self.heart_rate_bpm - self._filling_s
-        early = smooth((since_s - self._filling_s) / (0.42 * rest))
-        kick = smooth((since_s - planned_s + 0.35 * rest) / (0.35 * rest))
-        return np.asarray(_EARLY_FILLING * early + _KICK * kick, dtype=np.float64)
+    def _compute_refilled_fraction(self, since_s: Doubles, planned_s: Doubles) -> Doubles:
+        """Return the fraction of the stroke volume that has flowed in: rapid filling, then the atrial kick."""
+        diastole_s = 60.0 / self.heart_rate_bpm - self._filling_s
+        early = smoothstep((since_s - self._filling_s) / (0.42 * diastole_s))
+        kick = smoothstep((since_s - planned_s + 0.35 * diastole_s) / (0.35 * diastole_s))
+        return np.asarray(_EARLY_FILLING * early + _ATRIAL_KICK * kick, dtype=np.float64)
 
 
 def from_intervals(heart_rate_bpm: float, intervals: Sequence[float] | Doubles, phase: float) -> Rhythm:

@@ -1,8 +1,8 @@
-"""A left ventricle of six segments, one of which may stand still: only its motion tells which, not its shape.
+"""An echo phantom with six wall segments, one of which may be akinetic. Only motion reveals which, not shape.
 
-Every segment has a radius and a thickness of its own, so different from each other that a single frame does not betray
-the one that does not move: its size is that which the others have on average over the beat.
-`benchmarks/one_frame.py` measures how much a frame says nevertheless.
+The segments differ so much in radius and thickness that a single frame does not identify the akinetic one. Its size is
+the mean size that it would have over the beat if it moved. `benchmarks/one_frame.py` measures how much information
+remains in a single frame.
 """
 
 from dataclasses import dataclass, replace
@@ -10,24 +10,24 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from medvid_standard.phantoms.checks import Checker
+from medvid_standard.phantoms.checks import SettingsChecker
 from medvid_standard.phantoms.echo import EchoPhantomConfig
-from medvid_standard.phantoms.heart import BASE_WIDTH, Floats, LeftVentricle, smooth, volume_curve
+from medvid_standard.phantoms.heart import BASE_WIDTH, Floats, LeftVentricle, smoothstep, volume_curve
 
 CLASSES = ("background", "lv", "myocardium", "akinetic")
 SEGMENTS = ("apical septal", "mid septal", "basal septal", "apical lateral", "mid lateral", "basal lateral")
 """In the apical four-chamber view, from apex to base (Lang et al. 2015)."""
 
 SPREAD = 0.24
-"""Standard deviation of the logarithm of a segment's width: with less, one frame says more."""
+"""Standard deviation of the logarithm of a segment's width. With less, a single frame reveals more."""
 
-_RAMP = 0.16
+_TRANSITION_WIDTH = 0.16
 """Width of the transition between neighbouring segments, as a fraction of the long axis."""
 
 
-def shares(level: Floats) -> Floats:
-    """Return how much a level (0 apex, 1 base) belongs to each third of a wall, [3, ...]; together 1."""
-    first, second = (smooth((level - border) / _RAMP + 0.5) for border in (1 / 3, 2 / 3))
+def compute_segment_weights(level: Floats) -> Floats:
+    """Return the weights [3, ...] of the three segments of a wall at a level (0 apex, 1 base). They sum to 1."""
+    first, second = (smoothstep((level - border) / _TRANSITION_WIDTH + 0.5) for border in (1 / 3, 2 / 3))
     return np.stack([1 - first, first - second, second]).astype(np.float32)
 
 
@@ -38,29 +38,30 @@ class SegmentedVentricle(LeftVentricle):
     Attributes:
         widths: for each of the `SEGMENTS`, radius at end-diastole as a factor of ``radius_mm``.
         thicknesses: the same for the thickness of the wall, a factor of ``lateral_mm``.
-        still: number of the segment that does not move; -1: none.
+        still: index of the akinetic segment; -1: none.
     """
 
     widths: tuple[float, ...]
     thicknesses: tuple[float, ...]
     still: int = -1
 
-    def _mixed(self, values: tuple[float, ...], level: Floats, right: npt.NDArray[np.bool_]) -> Floats:
+    def _interpolate(self, values: tuple[float, ...], level: Floats, right: npt.NDArray[np.bool_]) -> Floats:
         """Return a value of the segments at a level and side, blended where two of them meet."""
         logs = np.log(np.array(values, np.float32))
-        belongs = shares(level)
-        septal, lateral = (np.tensordot(logs[side], belongs, 1) for side in (slice(0, 3), slice(3, 6)))
+        weights = compute_segment_weights(level)
+        septal, lateral = (np.tensordot(logs[side], weights, 1) for side in (slice(0, 3), slice(3, 6)))
         return np.asarray(np.exp(np.where(right, lateral, septal)), np.float32)
 
     def motion(self, level: Floats, right: npt.NDArray[np.bool_]) -> Floats:
-        """Share of healthy motion, 0 to 1."""
+        """Return the fraction of healthy motion, 0 to 1."""
         if self.still < 0:
             return np.ones_like(level, np.float32)
-        return np.asarray(1.0 - shares(level)[self.still % 3] * (right == (self.still > 2)), np.float32)
+        is_affected_side = right == (self.still > 2)
+        return np.asarray(1.0 - compute_segment_weights(level)[self.still % 3] * is_affected_side, np.float32)
 
     def rest(self, level: Floats, right: npt.NDArray[np.bool_]) -> tuple[Floats, Floats]:
         """Half-axis of the cavity's ellipse, and thickness of the wall, at end-diastole, in mm."""
-        radius, thickness = (self._mixed(values, level, right) for values in (self.widths, self.thicknesses))
+        radius, thickness = (self._interpolate(values, level, right) for values in (self.widths, self.thicknesses))
         return self.radius_mm * radius, self.lateral_mm * thickness
 
     def radius(self, level: Floats, right: npt.NDArray[np.bool_], activation: Floats) -> Floats:
@@ -84,17 +85,17 @@ class SegmentedVentricle(LeftVentricle):
         if self.still < 0:
             return classes
         third = np.clip(3 * y / self.length(activation), 0, 2).astype(np.int64)
-        here = (third == self.still % 3) & ((x > 0) == (self.still > 2))
-        return np.where((classes == 2) & here, 3, classes).astype(np.uint8)
+        is_akinetic = (third == self.still % 3) & ((x > 0) == (self.still > 2))
+        return np.where((classes == 2) & is_akinetic, 3, classes).astype(np.uint8)
 
 
 @dataclass(kw_only=True)
 class SegmentPhantomConfig(EchoPhantomConfig):
-    """What the phantom draws: see `EchoPhantomConfig`. The defaults cover a whole beat.
+    """Settings of the segment phantom: see `EchoPhantomConfig`. The defaults cover a whole beat.
 
     Attributes:
-        abnormal_fraction: share of patients with a segment that stands still.
-        hidden: share of the frames in which the probe has lost contact; they are annotated all the same.
+        abnormal_fraction: fraction of patients with an akinetic segment.
+        hidden: fraction of the frames in which the probe has lost contact; they are annotated all the same.
     """
 
     frames: int = 24
@@ -104,33 +105,33 @@ class SegmentPhantomConfig(EchoPhantomConfig):
     def validate(self) -> None:
         """Raise ConfigError naming the first field that cannot be used, its value and what is allowed."""
         super().validate()
-        Checker("echo phantom").check_number("hidden", self.hidden, 0.0, 0.5)
+        SettingsChecker("echo phantom").check_number("hidden", self.hidden, 0.0, 0.5)
 
     def draw_ventricle(self, rng: np.random.Generator, abnormal: bool) -> LeftVentricle:
-        """Draw the left ventricle of one patient."""
+        """Sample the left ventricle of one patient."""
         return draw_ventricle(rng, int(rng.integers(len(SEGMENTS))) if abnormal else -1)
 
     def draw_hidden(self, rng: np.random.Generator) -> tuple[int, ...]:
-        """Draw the frames without contact, in runs of 2 to 4."""
-        found = set[int]()
-        while len(found) < round(self.hidden * self.frames):
+        """Sample the frames without contact, in runs of 2 to 4."""
+        hidden_frames = set[int]()
+        while len(hidden_frames) < round(self.hidden * self.frames):
             first = int(rng.integers(self.frames))
-            found.update(range(first, min(first + int(rng.integers(2, 5)), self.frames)))
-        return tuple(sorted(found))
+            hidden_frames.update(range(first, min(first + int(rng.integers(2, 5)), self.frames)))
+        return tuple(sorted(hidden_frames))
 
 
 def draw_ventricle(rng: np.random.Generator, still: int, spread: float = SPREAD) -> SegmentedVentricle:
-    """Draw a ventricle.
+    """Sample a ventricle.
 
     Args:
         rng: random numbers.
-        still: number of the segment that does not move; -1: none.
+        still: index of the akinetic segment; -1: none.
         spread: standard deviation of the logarithms of widths and thicknesses.
     """
-    # thicknesses differ more, as a wall thickens more than a radius shrinks; nothing is grotesque
+    # Thicknesses vary more, as a wall thickens more than a radius shrinks. Clipping avoids implausible shapes.
     widths, thicknesses = (np.exp(spread * scale * rng.normal(size=6).clip(-1.8, 1.8)) for scale in (1.0, 1.4))
     radius = rng.uniform(19.0, 25.0)
-    drawn = SegmentedVentricle(
+    ventricle = SegmentedVentricle(
         length_mm=2.0 * radius * rng.uniform(1.7, 1.95),
         radius_mm=radius,
         septum_mm=9.0,
@@ -143,15 +144,16 @@ def draw_ventricle(rng: np.random.Generator, still: int, spread: float = SPREAD)
         thicknesses=tuple(thicknesses.tolist()),
     )
     if still < 0:
-        return drawn
-    # what stands still is as wide and thick as it would be on average if it moved
-    level, right = np.full(1, (still % 3 + 0.5) / 3, np.float32), np.full(1, still > 2)
+        return ventricle
+    # Give the akinetic segment the (geometric) mean width and thickness that it would have if it moved.
+    level = np.full(1, (still % 3 + 0.5) / 3, np.float32)
+    right = np.full(1, still > 2)
     beat = np.linspace(0.0, 0.8, 50, endpoint=False)
     activation = (1.0 - volume_curve(beat, 75.0)).astype(np.float32)[:, None]
-    radii = drawn.radius(level, right, activation)
-    rest, wall = drawn.rest(level, right)
-    ring = (2 * rest + wall) * wall * (drawn.length_mm / drawn.length(activation))
-    walls = np.sqrt(radii * radii + ring) - radii
-    widths[still] *= float(np.exp(np.log(radii / rest).mean()))
-    thicknesses[still] *= float(np.exp(np.log(walls / wall).mean()))
-    return replace(drawn, widths=tuple(widths.tolist()), thicknesses=tuple(thicknesses.tolist()), still=still)
+    radii = ventricle.radius(level, right, activation)
+    rest_radius, rest_thickness = ventricle.rest(level, right)
+    ring = (2 * rest_radius + rest_thickness) * rest_thickness * (ventricle.length_mm / ventricle.length(activation))
+    wall_thicknesses = np.sqrt(radii * radii + ring) - radii
+    widths[still] *= float(np.exp(np.log(radii / rest_radius).mean()))
+    thicknesses[still] *= float(np.exp(np.log(wall_thicknesses / rest_thickness).mean()))
+    return replace(ventricle, widths=tuple(widths.tolist()), thicknesses=tuple(thicknesses.tolist()), still=still)

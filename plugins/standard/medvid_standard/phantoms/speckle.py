@@ -24,7 +24,7 @@ TEXTURE_MM = 0.9  # below the axial resolution of every style, so that each cell
 
 
 @dataclass(frozen=True, kw_only=True)
-class Style:
+class ScannerStyle:
     """The image style of one (invented) vendor's machine.
 
     Attributes:
@@ -53,19 +53,19 @@ class Style:
 
 
 STYLES = {
-    "aster": Style(  # sharp, contrasty, dark pool
+    "aster": ScannerStyle(  # sharp, contrasty, dark pool
         half_angle_deg=43.0, depth_ratio=1.02, dynamic_range_db=50.0, gain_db=0.0, beam_deg=0.75, pulse_mm=0.6,
         noise_db=-24.0, clutter_db=-3.0, attenuation_db=7.0, gamma=1.15,
     ),
-    "borea": Style(  # smooth and bright, long grey scale
+    "borea": ScannerStyle(  # smooth and bright, long grey scale
         half_angle_deg=46.0, depth_ratio=1.08, dynamic_range_db=62.0, gain_db=3.0, beam_deg=1.2, pulse_mm=0.9,
         noise_db=-29.0, clutter_db=-5.0, attenuation_db=9.0, gamma=1.3,
     ),
-    "cygna": Style(  # old machine: coarse speckle, noisy at depth
+    "cygna": ScannerStyle(  # old machine: coarse speckle, noisy at depth
         half_angle_deg=39.0, depth_ratio=1.0, dynamic_range_db=54.0, gain_db=1.0, beam_deg=1.5, pulse_mm=1.1,
         noise_db=-19.0, clutter_db=0.0, attenuation_db=12.0, gamma=1.0,
     ),
-    "delos": Style(  # hand-held: deep, narrow grey scale, dim
+    "delos": ScannerStyle(  # hand-held: deep, narrow grey scale, dim
         half_angle_deg=41.0, depth_ratio=1.16, dynamic_range_db=50.0, gain_db=-2.0, beam_deg=1.1, pulse_mm=0.8,
         noise_db=-19.0, clutter_db=-1.0, attenuation_db=10.0, gamma=0.95,
     ),
@@ -118,19 +118,21 @@ class Sector:
         column = (np.arctan2(x, z) - angles[0]) / (angles[1] - angles[0])
         i = np.clip(row.astype(np.intp), 0, len(depths) - 2)
         j = np.clip(column.astype(np.intp), 0, len(angles) - 2)
-        v, u = row - i.astype(np.float32), column - j.astype(np.float32)
-        flat, corner = polar.reshape(len(polar), -1), i * len(angles) + j
-        picture = np.zeros((len(polar), *self.size), np.float32)
+        v = row - i.astype(np.float32)
+        u = column - j.astype(np.float32)
+        flat = polar.reshape(len(polar), -1)
+        corner = i * len(angles) + j
+        image = np.zeros((len(polar), *self.size), np.float32)
         top = flat[:, corner] * (1 - u) + flat[:, corner + 1] * u
         bottom = flat[:, corner + len(angles)] * (1 - u) + flat[:, corner + len(angles) + 1] * u
-        picture[:, inside] = top * (1 - v) + bottom * v
-        return picture
+        image[:, inside] = top * (1 - v) + bottom * v
+        return image
 
 
 def complex_noise(rng: np.random.Generator, shape: tuple[int, ...]) -> Complexes:
     """Circular complex Gaussian of unit power: the sum of many scatterers of random phase."""
-    parts = rng.standard_normal((*shape, 2), dtype=np.float32) * np.float32(np.sqrt(0.5))
-    return parts.view(np.complex64)[..., 0]
+    components = rng.standard_normal((*shape, 2), dtype=np.float32) * np.float32(np.sqrt(0.5))
+    return components.view(np.complex64)[..., 0]
 
 
 def tissue_texture(rng: np.random.Generator, patch_mm: float = 7.0, patch_db: float = 3.5) -> Complexes:
@@ -161,16 +163,18 @@ def scatterers(texture: Complexes, x_mm: Floats, y_mm: Floats) -> Complexes:
 
 def blur(field: Complexes, sigma: float, axis: int) -> Complexes:
     """Convolve with a Gaussian of ``sigma`` samples that keeps the power of white noise; edges repeat."""
-    reach = int(np.ceil(2.2 * sigma))
-    taps = np.exp(-0.5 * (np.arange(-reach, reach + 1) / max(sigma, 1e-6)) ** 2)
+    radius = int(np.ceil(2.2 * sigma))
+    taps = np.exp(-0.5 * (np.arange(-radius, radius + 1) / max(sigma, 1e-6)) ** 2)
     taps = (taps / np.sqrt((taps**2).sum())).astype(np.float32)
     width = [(0, 0)] * field.ndim
-    width[axis] = (reach, reach)
+    width[axis] = (radius, radius)
     padded = np.moveaxis(np.pad(field, width, mode="edge"), axis, 0)
     length = field.shape[axis]
-    total: Complexes = padded[reach : reach + length] * taps[reach]
-    for k in range(1, reach + 1):
-        total += (padded[reach - k : reach - k + length] + padded[reach + k : reach + k + length]) * taps[reach + k]
+    total: Complexes = padded[radius : radius + length] * taps[radius]
+    for k in range(1, radius + 1):
+        total += (padded[radius - k : radius - k + length] + padded[radius + k : radius + k + length]) * taps[
+            radius + k
+        ]
     return np.moveaxis(total, 0, axis)
 
 
@@ -179,7 +183,7 @@ def decibels(level_db: float | Floats) -> Floats:
     return np.asarray(10.0 ** (np.asarray(level_db) / 20.0), dtype=np.float32)
 
 
-def point_spread(field: Complexes, sector: Sector, style: Style) -> Complexes:
+def point_spread(field: Complexes, sector: Sector, style: ScannerStyle) -> Complexes:
     """Blur echoes [T, R, B] like the beam.
 
     The lateral blur is constant in angle, so in mm it grows with depth; beyond the focus it is wider still.
@@ -193,7 +197,7 @@ def point_spread(field: Complexes, sector: Sector, style: Style) -> Complexes:
     return near
 
 
-def loudness(field: Complexes, sector: Sector, style: Style, bands: int = 8) -> Floats:
+def measure_rms(field: Complexes, sector: Sector, style: ScannerStyle, bands: int = 8) -> Floats:
     """Root mean square [R, 1] of a field [1, R, B] after the point spread, smoothed over depth.
 
     The blur favours signals that are correlated between samples, more so on a fine grid: dividing by the level of plain
@@ -201,12 +205,12 @@ def loudness(field: Complexes, sector: Sector, style: Style, bands: int = 8) -> 
     """
     depths, _ = sector.samples()
     power = (np.abs(point_spread(field, sector, style)[0]) ** 2).mean(axis=1)
-    middle = [float(part.mean()) for part in np.array_split(depths, bands)]
-    levels = [float(part.mean()) for part in np.array_split(power, bands)]
+    middle = [float(band.mean()) for band in np.array_split(depths, bands)]
+    levels = [float(band.mean()) for band in np.array_split(power, bands)]
     return np.sqrt(np.interp(depths, middle, levels)).astype(np.float32)[:, None]
 
 
-def compress(amplitude: Floats, style: Style, white_db: float = 18.5) -> Floats:
+def compress(amplitude: Floats, style: ScannerStyle, white_db: float = 18.5) -> Floats:
     """Log compression to grey in [0, 1]: white is ``white_db`` above the mean echo of myocardium."""
     level_db = 20.0 * np.log10(np.maximum(amplitude, np.float32(1e-6))) + np.float32(style.gain_db - white_db)
     grey = np.clip(1.0 + level_db / np.float32(style.dynamic_range_db), 0.0, 1.0)

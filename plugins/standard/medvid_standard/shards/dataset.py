@@ -1,4 +1,4 @@
-"""The data set of shards. Opening it reads two files, the head and the index, and no shard."""
+"""The data set that reads packed shards. Opening it reads only the header and the index, and no shard."""
 
 import gzip
 import io
@@ -16,44 +16,53 @@ from medvid_core.io.json import parse_json
 from medvid_core.specs import DatasetSpec, OutputSpec, Settings
 from medvid_core.tasks import masks_of
 from medvid_standard import limits
-from medvid_standard.shards.layout import HEAD, INDEX, PREFIX, Head, case_of, digest, read_head, restore_notes
+from medvid_standard.shards.layout import HEAD, INDEX, PREFIX, ShardsHeader, case_of, digest, read_head, restore_notes
 from medvid_standard.shards.store import read_file
 
 _PHANTOMS = ("echo-phantom", "echo-landmarks", "segment-phantom", "motion-phantom", "gait-phantom")
-"""The synthetic data sets of the versions whose index did not say ``synthetic``. New ones need no entry."""
+"""The synthetic data sets of the versions whose index had no key ``synthetic``. New ones need no entry."""
 
-_FOREIGN = (
+_FOREIGN_SHARDS_ADVICE = (
     "WebDataset shards written by others have no index and name no patients: unpack them (tar -xf), list their clips "
     "in a manifest.csv, and pack that with medvid-run data pack."
 )
 
 
-def suggested(defaults: Settings) -> Settings:
-    """Return the settings that packed data may suggest: others must not choose folders, trackers or visible text."""
-    allowed = ("clip.", "augment.")
-    return {key: value for key, value in defaults.items() if key.startswith(allowed) and key != "clip.black_out"}
+def filter_safe_defaults(defaults: Settings) -> Settings:
+    """Return the default settings that packed data are allowed to carry.
+
+    Shards may come from someone else, and so must not choose folders or trackers, or leave burned-in text visible.
+    """
+    allowed_prefixes = ("clip.", "augment.")
+    return {
+        key: value for key, value in defaults.items() if key.startswith(allowed_prefixes) and key != "clip.black_out"
+    }
 
 
 def can_read(root: Path) -> bool:
-    """Whether ``data pack`` has written to this folder, to the end or not."""
+    """Return whether ``data pack`` has written to this folder, even if it did not finish."""
     return (root / HEAD).is_file() or any(root.glob(f"{PREFIX}*.tar"))
 
 
 def hint(root: Path) -> str:
-    """Return what to do with one file of packed data, or with the tar files of others; empty for anything else."""
-    return _one_file(str(root)) or (_FOREIGN if root.suffix == ".tar" or any(root.glob("*.tar")) else "")
+    """Return advice if the path is one file of packed data, or holds other tools' tar files; else an empty string."""
+    if advice := _advise_on_single_file(str(root)):
+        return advice
+    return _FOREIGN_SHARDS_ADVICE if root.suffix == ".tar" or any(root.glob("*.tar")) else ""
 
 
-def _one_file(place: str) -> str:
+def _advise_on_single_file(location: str) -> str:
     """Return advice if a path or URL names one of the files that ``data pack`` writes."""
-    found = re.fullmatch(rf"(?:(.*)[/\\])?({PREFIX}\d+\.(?:tar|rows\.gz)|{HEAD}|{INDEX})", place)
-    return f"{found[2]} is only one file of packed data: give the folder, {found[1] or '.'}" if found else ""
+    match = re.fullmatch(rf"(?:(.*)[/\\])?({PREFIX}\d+\.(?:tar|rows\.gz)|{HEAD}|{INDEX})", location)
+    return f"{match[2]} is only one file of packed data: give the folder, {match[1] or '.'}" if match else ""
 
 
 def origin(root: Path | str) -> DatasetSpec:
     """Return name, tasks and suggested settings of the data set that was packed. Errors: as in `index`."""
-    head = _head(root)
-    return DatasetSpec(name=head.dataset, tasks=head.tasks, index="", defaults=suggested(head.defaults))
+    header = _require_header(root)
+    return DatasetSpec(
+        name=header.dataset, tasks=header.tasks, index="", defaults=filter_safe_defaults(header.defaults)
+    )
 
 
 def index(root: Path | str | None, config: object) -> Index:
@@ -62,58 +71,71 @@ def index(root: Path | str | None, config: object) -> Index:
     Raises:
         DataError: nothing is packed there, or head or index are damaged. StoreError: the store fails.
     """
-    found, bare = _listed(root)
-    cases = tuple(case for case in found.cases if case.case_id not in bare) if bare else found.cases
-    skipped = {**found.skipped, **dict.fromkeys(bare, "it has no annotation")}
-    return replace(found, cases=cases, skipped=skipped, unannotated=frozenset(bare))
+    full_index, unlabelled_ids = _read_index(root)
+    cases = (
+        tuple(case for case in full_index.cases if case.case_id not in unlabelled_ids)
+        if unlabelled_ids
+        else full_index.cases
+    )
+    skipped = {**full_index.skipped, **dict.fromkeys(unlabelled_ids, "it has no annotation")}
+    return replace(full_index, cases=cases, skipped=skipped, unannotated=frozenset(unlabelled_ids))
 
 
 def unlabelled(root: Path | str | None, config: object) -> Index:
     """List all videos, annotated or not. Errors: as in `index`."""
-    return _listed(root)[0]
+    return _read_index(root)[0]
 
 
-def _head(root: Path | str | None) -> Head:
+def _require_header(root: Path | str | None) -> ShardsHeader:
     if root is None:
         raise DataError("No shards were given. Name the folder or URL that medvid-run data pack wrote with --data.")
-    if advice := _one_file(str(root)):
+    if advice := _advise_on_single_file(str(root)):
         raise DataError(advice)
-    if (head := read_head(str(root))) is None:
+    if (header := read_head(str(root))) is None:
         raise DataError(
             f"There is no {HEAD} at {root}. Check the address; if medvid-run data pack was stopped, repeat it. "
-            f"{_FOREIGN}"
+            f"{_FOREIGN_SHARDS_ADVICE}"
         )
-    return head
+    return header
 
 
-def _rows(content: bytes) -> Iterator[Any]:
-    """Yield the lines of an index. Many are parsed at once, which is faster and lets them share their keys."""
+def _iterate_index_rows(content: bytes) -> Iterator[Any]:
+    """Yield the rows of a gzipped index. Parsing many lines at once is faster, and lets them share their keys."""
     with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
         while lines := file.read(2**17) + file.readline(limits.TABLE_BYTES):
             limits.check_bytes(f"What {INDEX} unpacks to", file.tell(), limits.UNPACKED_BYTES, "Pack fewer cases.")
             yield from parse_json(b"[%b]" % lines.rstrip().replace(b"\n", b","))
 
 
-def _listed(root: Path | str | None) -> tuple[Index, dict[str, None]]:
-    """Return all cases, and the ids of those without annotation. What their masks hold need not be read again."""
-    head, url = _head(root), str(root)
-    content, damaged = read_file(f"{url}/{INDEX}"), "Repeat medvid-run data pack, which writes it again."
-    if content is None or digest(content) != head.index:
-        raise DataError(f"{url}/{INDEX} is missing, truncated or altered. {damaged}")
+def _read_index(root: Path | str | None) -> tuple[Index, dict[str, None]]:
+    """Return the index of all cases, and the ids of those without annotation, as an ordered set.
+
+    The statistics of the masks are imported from the index, so that no mask has to be read.
+    """
+    header = _require_header(root)
+    url = str(root)
+    content = read_file(f"{url}/{INDEX}")
+    advice = "Repeat medvid-run data pack, which writes it again."
+    if content is None or digest(content) != header.index:
+        raise DataError(f"{url}/{INDEX} is missing, truncated or altered. {advice}")
     cases: list[Case] = []
-    bare: dict[str, None] = {}
-    drawn = head.dataset in _PHANTOMS
+    unlabelled_ids: dict[str, None] = {}
+    is_synthetic = header.dataset in _PHANTOMS
     try:
-        outputs = tuple(map(OutputSpec.from_dict, head.outputs))
-        take_masks = Content.build_importer(masks) if (masks := masks_of(outputs)) else None
-        for row in _rows(content):
-            cases.append(case := case_of(row, url))
-            drawn = drawn or row.get("synthetic") is True
+        outputs = tuple(map(OutputSpec.from_dict, header.outputs))
+        mask_output = masks_of(outputs)
+        import_mask_statistics = Content.build_importer(mask_output) if mask_output else None
+        for row in _iterate_index_rows(content):
+            case = case_of(row, url)
+            cases.append(case)
+            is_synthetic = is_synthetic or row.get("synthetic") is True
             if row.get("unlabelled"):
-                bare[case.case_id] = None
-            elif take_masks is not None:
-                take_masks(case, row["masks"])
+                unlabelled_ids[case.case_id] = None
+            elif import_mask_statistics is not None:
+                import_mask_statistics(case, row["masks"])
     except (KeyError, TypeError, ValueError, AttributeError, OSError, EOFError, zlib.error) as error:
-        raise DataError(f"{url}/{INDEX} cannot be read ({error!r}). {damaged}") from error
-    notes = restore_notes(head.notes, head.remarks)
-    return Index(cases=tuple(cases), outputs=outputs, skipped=head.skipped, notes=notes, synthetic=drawn), bare
+        raise DataError(f"{url}/{INDEX} cannot be read ({error!r}). {advice}") from error
+    notes = restore_notes(header.notes, header.remarks)
+    return Index(
+        cases=tuple(cases), outputs=outputs, skipped=header.skipped, notes=notes, synthetic=is_synthetic
+    ), unlabelled_ids

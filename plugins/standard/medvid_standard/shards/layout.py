@@ -1,14 +1,14 @@
-"""What packed data consist of.
+"""The file format of packed data.
 
 | file | holds |
 | --- | --- |
-| ``medvid-shards.json`` | the `Head`; written last |
-| ``medvid-index.jsonl.gz`` | a line for each case: all that is known of it, and where its table lies |
+| ``medvid-shards.json`` | the header (`ShardsHeader`); written last |
+| ``medvid-index.jsonl.gz`` | a line for each case: its metadata, and the position of its frame table |
 | ``medvid-000000.tar``, … | for each case ``KEY.json``, a file per frame and stream, and ``KEY.table.json`` |
-| ``medvid-000000.rows.gz``, … | the index of one shard, from which a stopped ``data pack`` goes on |
+| ``medvid-000000.rows.gz``, … | the index of one shard, from which an interrupted ``data pack`` resumes |
 
-The table of a case gives offset, length and CRC-32 of each frame, so the index does not grow with the videos' length.
-The head holds the hash of the index, and the index that of each table.
+The frame table of a case gives offset, length and CRC-32 of each frame, so the index does not grow with the videos'
+length. The header holds the hash of the index, and the index that of each table.
 """
 
 import dataclasses
@@ -44,11 +44,11 @@ _STORED_CODES = {
     "the PatientID is a placeholder": "placeholder_patient",
     "a tag marks the video as slow motion": "slow_motion",
 }
-"""How stored notes begin → their codes, which shards do not hold. Keep the entry of a text that is reworded."""
+"""The beginning of a stored note → its code, which shards do not store. If a note is reworded, keep its old entry."""
 
-_SHORT = 10  # texts with fewer letters, such as views and vendors, recur: cases share them
-_NESTED = frozenset((list, dict))
-_FORMAT_1 = (
+_INTERN_BELOW_LENGTH = 10  # short strings, such as views and vendors, recur in many cases
+_CONTAINER_TYPES = frozenset((list, dict))
+_FORMAT_1_FIELDS = (
     *("case_id", "group_id", "frames", "labelled", "split", "study_id", "stratum", "fps", "spacing", "view"),
     *("visit_time", "targets", "frame_targets", "points", "times_s", "history", "metadata", "source_frames"),
     *("study_uid", "recording", "public_name", "clips"),
@@ -56,8 +56,8 @@ _FORMAT_1 = (
 
 
 @dataclass(frozen=True, kw_only=True)
-class Head:
-    """What is known of packed data as a whole.
+class ShardsHeader:
+    """The metadata of a packed data set as a whole.
 
     Attributes:
         format: `FORMAT` when they were written.
@@ -65,9 +65,9 @@ class Head:
         tasks: those of that data set.
         defaults: the settings that it suggests.
         outputs: what there is to predict, each `OutputSpec` as a mapping.
-        skipped: a placeholder for each case that was left out → why.
+        skipped: a placeholder name for each skipped case → the reason.
         notes: see `Index`.
-        remarks: those of the notes that only inform.
+        remarks: the notes that are informational and need no action.
         original: hash of the original's cases and files; ``data pack`` does not overwrite other data.
         index: `digest` of the index file.
     """
@@ -84,13 +84,13 @@ class Head:
     index: str
 
 
-class Packed(NamedTuple):
-    """Where a stream of a case lies: the ``options`` of its `Source`.
+class PackedLocation(NamedTuple):
+    """The location of a case's stream in a shard. It is stored as the ``options`` of the stream's `Source`.
 
     Attributes:
         stream: its name.
         dicom: whether it was read from DICOM, so that burned-in text is blacked out.
-        shard: number of the shard.
+        shard: index of the shard.
         size: bytes of the whole shard.
         offset: first byte of the case's table.
         length: bytes of the table.
@@ -106,9 +106,9 @@ class Packed(NamedTuple):
     digest: str
 
 
-def shard_name(number: int, ending: str = "tar") -> str:
+def shard_name(shard_index: int, extension: str = "tar") -> str:
     """Return the file name of a shard."""
-    return f"{PREFIX}{number:06d}.{ending}"
+    return f"{PREFIX}{shard_index:06d}.{extension}"
 
 
 def digest(content: bytes) -> str:
@@ -116,8 +116,8 @@ def digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()[:32]
 
 
-def read_head(root: str) -> Head | None:
-    """Return the head of packed data; None if there is none.
+def read_head(root: str) -> ShardsHeader | None:
+    """Return the header of packed data; None if there is none.
 
     Raises:
         DataError: it is damaged, or of a later version. StoreError: the store fails.
@@ -126,105 +126,111 @@ def read_head(root: str) -> Head | None:
     if not content:
         return None
     try:
-        found = parse_json(content)
-        if type(found["format"]) is not int:
+        fields = parse_json(content)
+        if type(fields["format"]) is not int:
             raise TypeError("its format is no number")
-        return restored(Head, upgraded("shards", found, FORMAT, root, DataError))
+        return restored(ShardsHeader, upgraded("shards", fields, FORMAT, root, DataError))
     except (ValueError, TypeError, KeyError) as error:
         raise DataError(f"{root}/{HEAD} is damaged ({error!r}). Remove it, and repeat medvid-run data pack.") from error
 
 
 def described(case: Case) -> dict[str, Any]:
-    """Return all that is known of a case but its streams, as JSON holds it; fields at their default are left out."""
-    undated = case.history or re.fullmatch(r"-?\d{1,4}(\.\d*)?", case.visit_time)  # a date may identify the patient
+    """Return a case without its streams as JSON data. Fields that have their default value are omitted."""
     stored = replace(case, streams={}, aliases=(), is_still=False, notes=tuple(map(str, case.notes)))
-    found: dict[str, Any] = plain(stored if undated else replace(stored, visit_time=""))
-    del found["streams"]
-    return {**found, "remarks": informing} if (informing := list_informing(case.notes)) else found
+    is_relative_time = case.history or re.fullmatch(r"-?\d{1,4}(\.\d*)?", case.visit_time)
+    if not is_relative_time:  # a date may identify the patient
+        stored = replace(stored, visit_time="")
+    fields: dict[str, Any] = plain(stored)
+    del fields["streams"]
+    if informational := list_informational_notes(case.notes):
+        fields["remarks"] = informational
+    return fields
 
 
-def list_informing(notes: Sequence[Note]) -> tuple[str, ...]:
-    """Return the texts of the notes that only inform. Shards store all notes as texts, and these a second time."""
+def list_informational_notes(notes: Sequence[Note]) -> tuple[str, ...]:
+    """Return the texts of the notes that need no action. Shards store all notes as texts, and these a second time."""
     return tuple(str(note) for note in notes if not as_remark(note).needs_action)
 
 
-def restore_notes(texts: Sequence[str], informing: Sequence[str]) -> tuple[Note, ...]:
+def restore_notes(texts: Sequence[str], informational: Sequence[str]) -> tuple[Note, ...]:
     """Return stored notes with their kinds and codes."""
     notes: list[Note] = []
     for text in texts:
         code = next((code for start, code in _STORED_CODES.items() if text.startswith(start)), "")
-        kind: Kind = "note" if text in informing else "doubt"
+        kind: Kind = "note" if text in informational else "doubt"
         notes.append(Remark(kind, text, code=code) if code or kind == "note" else text)
     return tuple(notes)
 
 
-def described_in_format_1(case: Case) -> dict[str, Any]:
-    """Return a case as format 1 describes it, by which ``data pack`` recognises such shards."""
+def serialise_case_in_format_1(case: Case) -> dict[str, Any]:
+    """Return a case as format 1 serialises it, so that ``data pack`` can recognise shards of that format."""
     fps, times_s = case.stated_timing
-    found = plain(replace(case, streams={}, fps=fps, times_s=times_s))
-    return {name: found[name] for name in _FORMAT_1 if name in found}
+    fields = plain(replace(case, streams={}, fps=fps, times_s=times_s))
+    return {name: fields[name] for name in _FORMAT_1_FIELDS if name in fields}
 
 
 def case_of(row: Mapping[str, Any], root: str) -> Case:
-    """Return the case of a line of the index, which is used up: the case takes over its dicts.
+    """Return the case for a row of the index. The case takes ownership of the row's dicts, and may modify them.
 
     Raises:
         KeyError, TypeError, ValueError, AttributeError: the line holds something else.
     """
-    streams, place = {}, (*row["shard"], *row["table"])
+    streams = {}
+    position = (*row["shard"], *row["table"])
     for name, kind in row["streams"].items():
-        where = Packed(name, name == "video" and row.get("dicom", False), *place)
-        source: dict[str, Any] = {"reader": READER, "url": root, "options": where}
+        location = PackedLocation(name, name == "video" and row.get("dicom", False), *position)
+        source: dict[str, Any] = {"reader": READER, "url": root, "options": location}
         if name == "mask":
-            source["values"], source["ignore"] = _values(row["classes"]), UNLABELLED
+            source["values"] = _list_class_values(row["classes"])
+            source["ignore"] = UNLABELLED
         else:
             source["kind"] = sys.intern(kind)
-        streams[name] = _made(Source, source)
+        streams[name] = _construct_quickly(Source, source)
     for name, numbers in row.get("numbers", {}).items():
-        streams[name] = Source(reader="", kind="numbers", options=_frozen(numbers))
-    fields = _frozen(row["case"])
+        streams[name] = Source(reader="", kind="numbers", options=_convert_lists_to_tuples(numbers))
+    fields = _convert_lists_to_tuples(row["case"])
     if "notes" in fields:
         fields["notes"] = restore_notes(fields["notes"], fields.pop("remarks", ()))
         if has_code(fields["notes"], "stills"):
             fields["is_still"] = True
     if "points" in fields:
         fields["points"] = {name: {int(k): v for k, v in frames.items()} for name, frames in fields["points"].items()}
-    if not _REQUIRED <= fields.keys() <= _STORED:
-        return Case(streams=streams, **fields)  # which says what is wrong
+    if not _REQUIRED_FIELDS <= fields.keys() <= _STORED_FIELDS:
+        return Case(streams=streams, **fields)  # the constructor's error names the missing or unknown field
     fields["streams"] = streams
-    for name in _MAPPINGS:
+    for name in _MAPPING_FIELDS:
         if name not in fields:
             fields[name] = {}
-    return _made(Case, fields)
+    return _construct_quickly(Case, fields)
 
 
-_STORED = frozenset(field.name for field in dataclasses.fields(Case)) - {"streams"}
-_MAPPINGS = tuple(field.name for field in dataclasses.fields(Case) if field.default_factory is dict)
-_REQUIRED = frozenset(name for name in _STORED if not hasattr(Case, name)).difference(_MAPPINGS)
+_STORED_FIELDS = frozenset(field.name for field in dataclasses.fields(Case)) - {"streams"}
+_MAPPING_FIELDS = tuple(field.name for field in dataclasses.fields(Case) if field.default_factory is dict)
+_REQUIRED_FIELDS = frozenset(name for name in _STORED_FIELDS if not hasattr(Case, name)).difference(_MAPPING_FIELDS)
 
 
-def _made[T](kind: type[T], fields: dict[str, Any]) -> T:
-    """Return a dataclass with these fields, in a tenth of the time of its constructor; the class holds the defaults."""
-    made = object.__new__(kind)
-    object.__setattr__(made, "__dict__", fields)
-    return made
+def _construct_quickly[T](cls: type[T], fields: dict[str, Any]) -> T:
+    """Create a dataclass instance without ``__init__``, which is ten times faster. Defaults come from the class."""
+    instance = object.__new__(cls)
+    object.__setattr__(instance, "__dict__", fields)
+    return instance
 
 
 @functools.cache
-def _values(classes: int) -> tuple[int, ...]:
-    return tuple(range(classes))
+def _list_class_values(num_classes: int) -> tuple[int, ...]:
+    return tuple(range(num_classes))
 
 
-def _frozen(value: Any) -> Any:
-    """Return what JSON holds with tuples instead of lists; dicts are changed in place."""
+def _convert_lists_to_tuples(value: Any) -> Any:
+    """Return JSON data with tuples instead of lists, and with short strings interned. Dicts are changed in place."""
     if type(value) is list:
-        return tuple(value if _NESTED.isdisjoint(map(type, value)) else map(_frozen, value))
+        return tuple(value if _CONTAINER_TYPES.isdisjoint(map(type, value)) else map(_convert_lists_to_tuples, value))
     if type(value) is not dict:
         return value
     for key, item in value.items():
         if type(item) is str:
-            if len(item) < _SHORT:
+            if len(item) < _INTERN_BELOW_LENGTH:
                 value[key] = sys.intern(item)
-        elif type(item) in _NESTED:
-            value[key] = _frozen(item)
+        elif type(item) in _CONTAINER_TYPES:
+            value[key] = _convert_lists_to_tuples(item)
     return value

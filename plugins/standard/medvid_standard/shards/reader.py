@@ -1,4 +1,4 @@
-"""Read frames out of shards: one request for the table of a case, and one for each run of frames."""
+"""Read frames from shards with range requests: one for a case's frame table, and one for each run of frames."""
 
 import bisect
 import functools
@@ -17,17 +17,17 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Source
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json
-from medvid_standard.shards.layout import Packed, digest, shard_name
-from medvid_standard.shards.store import Range, StoreError, opened, read_ranges, retry
+from medvid_standard.shards.layout import PackedLocation, digest, shard_name
+from medvid_standard.shards.store import ByteRange, StoreError, open_filesystem, read_ranges, retry
 
-GAP = 2**16
+MERGE_GAP_BYTES = 2**16
 """Frames that lie fewer bytes apart are fetched together: a request costs more than these bytes."""
 
-_REPACK = "repeat medvid-run data pack, which writes it again"
-_GO_ON = "Then repeat the command, or resume the run: medvid-run train --resume RUN"
+_REPACK_ADVICE = "repeat medvid-run data pack, which writes it again"
+_RESUME_ADVICE = "Then repeat the command, or resume the run: medvid-run train --resume RUN"
 _ADVICE = (
     "No case is counted as damaged. Check the store, the connection and your credentials; if the shard is missing, "
-    f"{_REPACK}. {_GO_ON}"
+    f"{_REPACK_ADVICE}. {_RESUME_ADVICE}"
 )
 
 
@@ -35,106 +35,114 @@ def read_packed(source: Source, frames: Sequence[int]) -> Array:
     """Read the wanted frames of a packed stream, in any order and with repeats.
 
     Returns:
-        Pictures and masks as uint8 [T,H,W] or [T,H,W,3]; other streams as their reader gave them.
+        Images and masks as uint8 [T,H,W] or [T,H,W,3]; other streams as their original reader returned them.
 
     Raises:
         DataError: there is no such frame, or its bytes have been altered.
         StoreError: the store fails, or the shard is missing, truncated or replaced.
     """
-    where: Packed = source.options
-    if source.as_recorded and where.dicom:
+    location: PackedLocation = source.options
+    if source.as_recorded and location.dicom:
         warnings.warn(
             "Frames are wanted as recorded (clip.black_out=false, or to estimate the sector), but shards hold them "
             "with burned-in text blacked out. Results may differ from those on the DICOM files.",
             stacklevel=1,
         )
-    table = table_of(source)
-    entries = table["streams"][where.stream]
+    table = read_frame_table(source)
+    entries = table["streams"][location.stream]
     check_range("a packed video", sorted(frames), len(entries))
-    stored = sorted({frame for frame in frames if entries[frame]})
+    stored_frames = sorted({frame for frame in frames if entries[frame]})
     files = _fetch_intact(
         source.url,
-        where,
-        [(entries[frame][0], entries[frame][0] + entries[frame][1]) for frame in stored],
-        lambda files: all(zlib.crc32(file) == entries[frame][2] for frame, file in zip(stored, files, strict=True)),
+        location,
+        [(entries[frame][0], entries[frame][0] + entries[frame][1]) for frame in stored_frames],
+        lambda files: all(
+            zlib.crc32(file) == entries[frame][2] for frame, file in zip(stored_frames, files, strict=True)
+        ),
     )
-    found = {frame: _decode(file, source.kind) for frame, file in zip(stored, files, strict=True)}
-    arrays = [found[frame] if frame in found else np.full(table["size"], UNLABELLED, np.uint8) for frame in frames]
+    decoded = {frame: _decode(file, source.kind) for frame, file in zip(stored_frames, files, strict=True)}
+    arrays = [decoded[frame] if frame in decoded else np.full(table["size"], UNLABELLED, np.uint8) for frame in frames]
     if source.kind == "image" and any(array.ndim == 3 for array in arrays):  # grey frames are stored as such
         arrays = [array if array.ndim == 3 else np.repeat(array[..., None], 3, -1) for array in arrays]
     return np.stack(arrays) if arrays else np.empty((0, *table["size"]), np.uint8)
 
 
-def table_of(source: Source) -> dict[str, Any]:
-    """Return the table of a packed stream's case. Errors: as in `read_packed`.
+def read_frame_table(source: Source) -> dict[str, Any]:
+    """Return the frame table of a packed stream's case. Errors: as in `read_packed`.
 
     Returns:
         ``size``: height and width; ``streams``: name → offset, length and CRC-32 of each frame, None for a frame
         without a mask; ``times_s``: see `medvid_standard.shards.times.frame_times`.
     """
-    return _table(source.url, source.options._replace(stream="", dicom=False))
+    return _fetch_frame_table(source.url, source.options._replace(stream="", dicom=False))
 
 
 @functools.lru_cache(maxsize=256)
-def _table(root: str, where: Packed) -> dict[str, Any]:
-    place = where.offset, where.offset + where.length
-    (content,) = _fetch_intact(root, where, [place], lambda files: digest(files[0]) == where.digest)
+def _fetch_frame_table(root: str, location: PackedLocation) -> dict[str, Any]:
+    byte_range = location.offset, location.offset + location.length
+    (content,) = _fetch_intact(root, location, [byte_range], lambda files: digest(files[0]) == location.digest)
     table: dict[str, Any] = parse_json(content)
     return table
 
 
 def _fetch_intact(
-    root: str, where: Packed, files: Sequence[Range], intact: Callable[[list[bytes]], bool]
+    root: str, location: PackedLocation, files: Sequence[ByteRange], is_intact: Callable[[list[bytes]], bool]
 ) -> list[bytes]:
-    """Fetch files of a shard. They are damaged only if they are wrong twice, and the shard is otherwise in order."""
-    url = f"{root}/{shard_name(where.shard)}"
+    """Fetch and verify files of a shard.
 
-    def size_of(system: Any, path: str) -> int | None:
-        system.invalidate_cache()
-        size: int | None = system.size(path)
+    They count as damaged data only if the check fails twice, and the shard has the right size. Any other failure is
+    attributed to the store.
+    """
+    url = f"{root}/{shard_name(location.shard)}"
+
+    def fetch_size(filesystem: Any, path: str) -> int | None:
+        filesystem.invalidate_cache()
+        size: int | None = filesystem.size(path)
         return size
 
     def require_size(size: int | None) -> None:
-        if size not in (None, where.size):
+        if size not in (None, location.size):
             raise StoreError(
-                f"{url} is truncated or replaced: it has {size} bytes, but the index says {where.size}. No case is "
-                f"counted as damaged. To mend it, {_REPACK}. {_GO_ON}"
+                f"{url} is truncated or replaced: it has {size} bytes, but the index says {location.size}. No case is "
+                f"counted as damaged. To mend it, {_REPACK_ADVICE}. {_RESUME_ADVICE}"
             ) from None
 
     try:
-        found = _fetch_ranges(url, files)
+        contents = _fetch_ranges(url, files)
     except StoreError:
         size = None
-        with suppress(Exception):  # a store that is down does not tell
-            size = size_of(*opened(url))
+        with suppress(Exception):  # the store may be unreachable
+            size = fetch_size(*open_filesystem(url))
         require_size(size)
         raise
-    if intact(found):
-        return found
-    if (size := retry(url, size_of, _ADVICE)) is None:
+    if is_intact(contents):
+        return contents
+    if (size := retry(url, fetch_size, _ADVICE)) is None:
         raise StoreError(f"{url} gave wrong bytes, and the store does not tell its size. {_ADVICE}")
     require_size(size)
-    if intact(found := _fetch_ranges(url, files)):
-        return found
+    contents = _fetch_ranges(url, files)
+    if is_intact(contents):
+        return contents
     raise DataError(
         f"{url} has been altered between bytes {files[0][0]} and {files[-1][1]}. To mend it, remove the shard and "
-        f"{_REPACK}."
+        f"{_REPACK_ADVICE}."
     )
 
 
-def _fetch_ranges(url: str, files: Sequence[Range]) -> list[bytes]:
+def _fetch_ranges(url: str, files: Sequence[ByteRange]) -> list[bytes]:
     """Fetch files, given in rising order, with one request for all that lie close together."""
-    runs: list[Range] = []
+    runs: list[ByteRange] = []
     for start, end in files:
-        if runs and start - runs[-1][1] < GAP:
+        if runs and start - runs[-1][1] < MERGE_GAP_BYTES:
             start = runs.pop()[0]
         runs.append((start, end))
-    parts, starts = read_ranges(url, runs, _ADVICE) if runs else [], [start for start, _ in runs]
-    found = []
+    chunks = read_ranges(url, runs, _ADVICE) if runs else []
+    starts = [start for start, _ in runs]
+    contents = []
     for start, end in files:
         run = bisect.bisect_right(starts, start) - 1
-        found.append(parts[run][start - starts[run] : end - starts[run]])
-    return found
+        contents.append(chunks[run][start - starts[run] : end - starts[run]])
+    return contents
 
 
 def _decode(file: bytes, kind: str) -> Array:

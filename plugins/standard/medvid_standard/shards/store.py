@@ -1,4 +1,7 @@
-"""Files in a folder or an object store, through fsspec. A store that fails is never taken for damaged data."""
+"""Read files from a folder or an object store through fsspec, with retries.
+
+A failure of the store raises `StoreError`, so that it is never mistaken for damaged data.
+"""
 
 import errno
 import os
@@ -13,24 +16,25 @@ import fsspec
 from medvid.formatting import printable
 from medvid_core.errors import ConfigError, MedvidError, trouble
 
-PATIENCE = "MEDVID_STORE_PATIENCE_S"
-"""The environment variable that says for how many seconds a failed request is repeated; 60 if it is not set."""
+RETRY_TIMEOUT_VARIABLE = "MEDVID_STORE_PATIENCE_S"
+"""The environment variable that sets for how many seconds a failed request is retried; 60 if it is not set."""
 
-Range = tuple[int, int]
+ByteRange = tuple[int, int]
 """The first byte, and the one after the last."""
 
-_WORKED: set[tuple[str, str]] = set()
-"""The places and kinds of request that have succeeded in this process."""
+_SUCCEEDED_REQUESTS: set[tuple[str, str]] = set()
+"""The (folder, action) pairs that have succeeded at least once in this process."""
 
 
 class StoreError(MedvidError, RuntimeError):
-    """A store that does not deliver, or a shard that is not whole.
+    """The store is unavailable, or a shard is missing or truncated.
 
-    It is no `DataError`, which would cost a case for good. As a `RuntimeError`, it makes training save before it ends.
+    It is not a `DataError`, which would exclude the case for the rest of the run. As a `RuntimeError`, it makes
+    training save a checkpoint before it exits.
     """
 
 
-def opened(url: str) -> tuple[Any, str]:
+def open_filesystem(url: str) -> tuple[Any, str]:
     """Return the file system of a path or URL, and the path within it.
 
     Raises:
@@ -39,52 +43,54 @@ def opened(url: str) -> tuple[Any, str]:
     if "://" not in url:  # fsspec would take :: in a folder's name for a chain of protocols
         return fsspec.filesystem("file"), Path(url).as_posix()
     try:
-        system, path = fsspec.core.url_to_fs(url)
+        filesystem, path = fsspec.core.url_to_fs(url)
     except (ImportError, ValueError) as error:
         raise ConfigError(f"{url} cannot be opened: {str(error).rstrip('.')}.") from error
-    return system, path
+    return filesystem, path
 
 
 def retry[T](url: str, action: Callable[[Any, str], T], advice: str) -> T:
-    """Return ``action(file system, path)``; if it fails, repeat it after growing pauses, for `PATIENCE` seconds.
+    """Return ``action(filesystem, path)``, retrying with exponential backoff (see `RETRY_TIMEOUT_VARIABLE`).
 
-    A refusal is repeated only if such a request has worked at that place before: credentials may be being renewed.
+    A permission error is retried only if the same request has succeeded before: credentials may be being renewed.
 
     Raises:
-        StoreError: it still fails; the text ends with ``advice``. ConfigError: as in `opened`.
+        StoreError: it still fails; the text ends with ``advice``. ConfigError: as in `open_filesystem`.
     """
-    patience_s, pause_s, began = _patience_s(), 0.25, time.monotonic()
-    kind = url.rpartition("/")[0], action.__qualname__
+    timeout_s = _read_timeout_s()
+    pause_s = 0.25
+    start_time = time.monotonic()
+    request_key = url.rpartition("/")[0], action.__qualname__
     while True:
-        system = None
+        filesystem = None
         try:
-            system, path = opened(url)
-            result = action(system, path)
-            _WORKED.add(kind)
+            filesystem, path = open_filesystem(url)
+            result = action(filesystem, path)
+            _SUCCEEDED_REQUESTS.add(request_key)
             return result
         except MedvidError, MemoryError:
             raise
         except Exception as error:  # every store's client has errors of its own
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS):
                 raise StoreError(f"{trouble(OSError(error.errno, error.strerror, url))}, and try again.") from None
-            why = "it is missing" if _is_missing(error) else f"{type(error).__name__}: {error}".rstrip(".")
-            if kind not in _WORKED and _is_refusal(error):
-                raise StoreError(f"{url} cannot be used ({why}). {advice}") from None
-            left_s = patience_s - (time.monotonic() - began)
-            if left_s <= 0:
-                raise StoreError(f"{url} failed for {patience_s:g} s ({why}). {advice}") from None
-            if pause_s == 1:  # a hiccup is not worth a line
-                print(printable(f"waiting  up to {left_s:.0f} s for {url} ({why})"), file=sys.stderr)
-        if system is not None:
-            system.clear_instance_cache()  # its connection may be dead
-        time.sleep(min(pause_s, left_s))
+            reason = "it is missing" if _is_missing(error) else f"{type(error).__name__}: {error}".rstrip(".")
+            if request_key not in _SUCCEEDED_REQUESTS and _is_permanent_error(error):
+                raise StoreError(f"{url} cannot be used ({reason}). {advice}") from None
+            remaining_s = timeout_s - (time.monotonic() - start_time)
+            if remaining_s <= 0:
+                raise StoreError(f"{url} failed for {timeout_s:g} s ({reason}). {advice}") from None
+            if pause_s == 1:  # report once, at the third failure: shorter outages need no message
+                print(printable(f"waiting  up to {remaining_s:.0f} s for {url} ({reason})"), file=sys.stderr)
+        if filesystem is not None:
+            filesystem.clear_instance_cache()  # its connection may be dead
+        time.sleep(min(pause_s, remaining_s))
         pause_s = min(2 * pause_s, 8)
 
 
-def _patience_s() -> float:
-    text = os.environ.get(PATIENCE) or "60"
+def _read_timeout_s() -> float:
+    text = os.environ.get(RETRY_TIMEOUT_VARIABLE) or "60"
     if not text.replace(".", "", 1).isdecimal():
-        raise ConfigError(f"{PATIENCE}={text} cannot be used. Give seconds, such as 600.")
+        raise ConfigError(f"{RETRY_TIMEOUT_VARIABLE}={text} cannot be used. Give seconds, such as 600.")
     return float(text)
 
 
@@ -92,7 +98,7 @@ def _is_missing(error: Exception) -> bool:
     return isinstance(error, FileNotFoundError | NotADirectoryError)
 
 
-def _is_refusal(error: Exception) -> bool:
+def _is_permanent_error(error: Exception) -> bool:
     """Whether waiting will not help: credentials, rights or the bucket are lacking, or the store cannot do this."""
     return (
         isinstance(error, PermissionError | NotImplementedError)
@@ -104,11 +110,11 @@ def _is_refusal(error: Exception) -> bool:
 
 
 def read_file(url: str) -> bytes | None:
-    """Return a whole file; None if the store says that there is none. Errors: as in `retry`."""
+    """Return the content of a file; None if it does not exist. Errors: as in `retry`."""
 
-    def read(system: Any, path: str) -> bytes | None:
+    def read(filesystem: Any, path: str) -> bytes | None:
         try:
-            return bytes(system.cat_file(path))
+            return bytes(filesystem.cat_file(path))
         except OSError as error:
             if _is_missing(error):
                 return None
@@ -117,19 +123,20 @@ def read_file(url: str) -> bytes | None:
     return retry(url, read, "Check the address, the connection and your credentials, and repeat the command.")
 
 
-def read_ranges(url: str, ranges: Sequence[Range], advice: str) -> list[bytes]:
-    """Return parts of a file; object stores are asked for all at once. Errors: as in `retry`."""
+def read_ranges(url: str, ranges: Sequence[ByteRange], advice: str) -> list[bytes]:
+    """Return byte ranges of a file. Object stores get all requests at once. Errors: as in `retry`."""
 
-    def read(system: Any, path: str) -> list[bytes]:
-        starts, ends = (list(each) for each in zip(*ranges, strict=True))
-        parts: list[Any] = system.cat_ranges([path] * len(ranges), starts, ends, on_error="return")
-        for part, (start, end) in zip(parts, ranges, strict=True):
-            if isinstance(part, Exception) and "support range requests" not in str(part):
-                raise part
-            if isinstance(part, Exception) or len(part) > end - start:  # fsspec before 2027.1 returns the whole file
+    def read(filesystem: Any, path: str) -> list[bytes]:
+        starts = [start for start, _ in ranges]
+        ends = [end for _, end in ranges]
+        chunks: list[Any] = filesystem.cat_ranges([path] * len(ranges), starts, ends, on_error="return")
+        for chunk, (start, end) in zip(chunks, ranges, strict=True):
+            if isinstance(chunk, Exception) and "support range requests" not in str(chunk):
+                raise chunk
+            if isinstance(chunk, Exception) or len(chunk) > end - start:  # fsspec before 2027.1 returns the whole file
                 raise NotImplementedError("the server ignores ranges; use one that serves them, or a folder")
-            if len(part) < end - start:
-                raise OSError(f"{len(part)} bytes came instead of {end - start}")
-        return parts
+            if len(chunk) < end - start:
+                raise OSError(f"{len(chunk)} bytes came instead of {end - start}")
+        return chunks
 
     return retry(url, read, advice)

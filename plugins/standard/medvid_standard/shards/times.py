@@ -1,11 +1,11 @@
-"""When the frames of a video were taken."""
+"""The time stamps of a video's frames."""
 
 import math
 
 from medvid.media import video
 from medvid_core.data.cases import Case
-from medvid_standard.shards.layout import READER as PACKED
-from medvid_standard.shards.reader import table_of
+from medvid_standard.shards.layout import READER
+from medvid_standard.shards.reader import read_frame_table
 
 
 def frame_times(case: Case) -> list[float]:
@@ -20,12 +20,15 @@ def frame_times(case: Case) -> list[float]:
     if case.times_s:
         return list(case.times_s)
     source = case.streams["video"]
-    if source.reader == PACKED:
-        return list(table_of(source)["times_s"])
+    if source.reader == READER:
+        return list(read_frame_table(source)["times_s"])
     if source.reader == "video":
         path = source.paths[0]
-        stamps, rate = video.frame_times(path), video.probe(path).fps
-        given = case.fps is not None and (rate is None or not math.isclose(case.fps, rate, rel_tol=2e-3))
-        if len(stamps) == case.frames and not given:
+        stamps = video.frame_times(path)
+        file_fps = video.probe(path).fps
+        is_fps_overridden = case.fps is not None and (
+            file_fps is None or not math.isclose(case.fps, file_fps, rel_tol=2e-3)
+        )
+        if len(stamps) == case.frames and not is_fps_overridden:
             return list(stamps)
     return [frame / (case.fps or 1.0) for frame in range(case.frames)]

@@ -23,10 +23,10 @@ from medvid_standard.formats.series import is_dicom
 from medvid_standard.shards.layout import described, digest
 from medvid_standard.shards.times import frame_times
 
-AT_ONCE = 100_000_000
+MAX_DECODED_BYTES = 100_000_000
 """Bytes of decoded frames that are held at a time."""
 
-END = bytes(2 * tarfile.BLOCKSIZE)
+TAR_END_MARKER = bytes(2 * tarfile.BLOCKSIZE)
 """What a tar file ends with."""
 
 
@@ -38,19 +38,20 @@ def write_case(tar: IO[bytes], key: str, case: Case, outputs: Sequence[OutputSpe
     """
     start = tar.tell()
     try:
-        return _write(tar, key, case, outputs)
+        return _write_members(tar, key, case, outputs)
     except DataError:
         tar.seek(start)
         tar.truncate()
         raise
 
 
-def _write(tar: IO[bytes], key: str, case: Case, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
-    size, numbers = image_size(case.streams["video"]), _numbers(case)
-    streams = {name: source for name, source in case.streams.items() if name not in numbers}
-    row: dict[str, Any] = {"case": described(case), "streams": {name: each.kind for name, each in streams.items()}}
-    if numbers:
-        row["numbers"] = numbers
+def _write_members(tar: IO[bytes], key: str, case: Case, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
+    size = image_size(case.streams["video"])
+    constant_streams = _collect_constant_streams(case)
+    streams = {name: source for name, source in case.streams.items() if name not in constant_streams}
+    row: dict[str, Any] = {"case": described(case), "streams": {name: source.kind for name, source in streams.items()}}
+    if constant_streams:
+        row["numbers"] = constant_streams
     if is_dicom(case.streams["video"]):
         row["dicom"] = True
     if "mask" in streams:
@@ -63,9 +64,9 @@ def _write(tar: IO[bytes], key: str, case: Case, outputs: Sequence[OutputSpec]) 
     _append(tar, f"{key}.json", json.dumps(row).encode())
     entries: dict[str, list[list[int] | None]] = {name: [None] * case.frames for name in streams}
     for name, field in zip(streams, safe_names(list(streams)), strict=True):
-        for frame, array in _frames(case, name, size):
-            ending, file = _encoded(array)
-            offset = _append(tar, f"{key}.{field}.{frame:06d}.{ending}", file)
+        for frame, array in _iterate_frames(case, name, size):
+            extension, file = _encode_frame(array)
+            offset = _append(tar, f"{key}.{field}.{frame:06d}.{extension}", file)
             entries[name][frame] = [offset, len(file), zlib.crc32(file)]
     table = json.dumps({"size": size, "streams": entries, "times_s": frame_times(case)}, separators=(",", ":")).encode()
     return {**row, "table": [_append(tar, f"{key}.table.json", table), len(table), digest(table)]}
@@ -81,46 +82,48 @@ def _append(tar: IO[bytes], name: str, file: bytes) -> int:
     return offset
 
 
-def _numbers(case: Case) -> dict[str, Any]:
+def _collect_constant_streams(case: Case) -> dict[str, Any]:
     """Return the streams that the index holds: numbers that are the same in all frames, and the box of a fan mask."""
-    found: dict[str, Any] = {}
+    constants: dict[str, Any] = {}
     for name, source in case.streams.items():
         if source.kind == "numbers":
-            first, twice = read_stream(source, [0]), read_stream(source, [0, case.frames - 1])
-            if np.array_equal(first, twice, equal_nan=True):
-                found[name] = first.tolist()
+            from_first = read_stream(source, [0])
+            from_both_ends = read_stream(source, [0, case.frames - 1])
+            if np.array_equal(from_first, from_both_ends, equal_nan=True):  # a constant has no frame axis
+                constants[name] = from_first.tolist()
     if fan_mask(case):
-        found[STREAM] = fan_box(case, "mask")
-    return found
+        constants[STREAM] = fan_box(case, "mask")
+    return constants
 
 
-def _frames(case: Case, name: str, size: tuple[int, int]) -> Iterator[tuple[int, Array]]:
-    """Yield number and content of each frame of a stream; of masks, only the annotated ones."""
-    source, at_once = case.streams[name], max(1, AT_ONCE // (3 * size[0] * size[1]))
+def _iterate_frames(case: Case, name: str, size: tuple[int, int]) -> Iterator[tuple[int, Array]]:
+    """Yield the index and content of each frame of a stream; of masks, only the annotated ones."""
+    source = case.streams[name]
+    chunk_size = max(1, MAX_DECODED_BYTES // (3 * size[0] * size[1]))
     frames = sorted(case.labelled) if name == "mask" and case.labelled is not None else range(case.frames)
-    for first in range(0, len(frames), at_once):
-        some = list(frames[first : first + at_once])
-        found = read_masks(source, some, size) if name == "mask" else _read(source, some)
-        if found.shape[:1] != (len(some),):
+    for first in range(0, len(frames), chunk_size):
+        chunk = list(frames[first : first + chunk_size])
+        arrays = read_masks(source, chunk, size) if name == "mask" else _read_frames(source, chunk)
+        if arrays.shape[:1] != (len(chunk),):
             raise DataError(f"The stream {name!r} is neither the same in all frames, nor has it one entry for each.")
-        if name == "video" and found.shape[1:3] != size:
-            raise DataError(f"Frame {some[0]} differs in size from the first. Give all frames of a case one size.")
-        yield from zip(some, found, strict=True)
+        if name == "video" and arrays.shape[1:3] != size:
+            raise DataError(f"Frame {chunk[0]} differs in size from the first. Give all frames of a case one size.")
+        yield from zip(chunk, arrays, strict=True)
 
 
-def _read(source: Source, frames: Sequence[int]) -> Array:
+def _read_frames(source: Source, frames: Sequence[int]) -> Array:
     """Read frames as a reader gives them, see `Source`."""
     if source.kind == "image":
         return read_images(source, frames)
     return read_stream(source, frames)[:, 0] if source.kind == "mask" else read_stream(source, frames)
 
 
-def _encoded(array: Array) -> tuple[str, bytes]:
-    """Return the ending and the content of a frame's file: PNG for pictures, NumPy's format for numbers."""
+def _encode_frame(array: Array) -> tuple[str, bytes]:
+    """Return the extension and the content of a frame's file: PNG for images, NumPy's format for numbers."""
     file = io.BytesIO()
     if array.dtype != np.uint8:
         np.save(file, array, allow_pickle=False)
         return "npy", file.getvalue()
-    grey = array.ndim == 3 and bool((array == array[..., :1]).all())
-    Image.fromarray(array[..., 0] if grey else array).save(file, "PNG", compress_level=3)
+    is_grey = array.ndim == 3 and bool((array == array[..., :1]).all())
+    Image.fromarray(array[..., 0] if is_grey else array).save(file, "PNG", compress_level=3)
     return "png", file.getvalue()

@@ -65,7 +65,7 @@ def test_cases_seeds_and_frames_differ():
 
 def test_the_length_of_the_chunks_does_not_change_the_masks(monkeypatch):
     mask = masks_of(SOME[0])
-    monkeypatch.setattr(echo, "_CHUNK", 1)
+    monkeypatch.setattr(echo, "_CHUNK_SAMPLES", 1)
     np.testing.assert_array_equal(mask, masks_of(SOME[0]))
 
 
@@ -264,7 +264,7 @@ def test_what_was_drawn_is_kept_while_there_is_room(monkeypatch):
     np.testing.assert_array_equal(render_masks(SOME[0]), mask)  # one cache for several functions
     with pytest.raises(ValueError, match="read-only"):
         mask[0] = 1
-    monkeypatch.setattr(kept, "_KEPT", RRCache(1000, getsizeof=len))
+    monkeypatch.setattr(kept, "_CACHE", RRCache(1000, getsizeof=len))
     drawn = []
 
     @kept.kept

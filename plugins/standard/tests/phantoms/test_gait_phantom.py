@@ -18,7 +18,7 @@ from medvid_core.specs import ClipSpec
 from medvid_core.tasks import has_target
 from medvid_standard.datasets.layouts.gait_phantom import index, read_gait
 from medvid_standard.phantoms import gait, walker
-from medvid_standard.phantoms.gait import CLASSES, GaitPhantomConfig, body, draw_patient, render, truth
+from medvid_standard.phantoms.gait import CLASSES, GaitPhantomConfig, compute_body_joints, draw_patient, render, truth
 from medvid_standard.phantoms.walker import STANCE, Style, joints
 
 PHASE = np.arange(400) / 200
@@ -114,7 +114,7 @@ def test_arms_swing_against_the_legs():
 
 def test_a_planted_foot_does_not_slide_in_the_picture():
     for walk in walks(6, videos_per_patient=(1, 1)):
-        found = gait.picture_joints(walk, walk.patient)
+        found = gait.compute_image_joints(walk, walk.patient)
         for side, late in (("right", 0.0), ("left", 0.5)):
             phase = np.array(walk.patient.phase) - late
             for stride in np.unique(np.floor(phase)):
@@ -129,7 +129,7 @@ def test_the_mask_is_where_the_patient_differs_from_the_room():
     walk = replace(one(assistants=1.0), noise=0.0)
     real = truth(walk)
     video = render(walk).astype(float)
-    scene = gait._Scene(walk)
+    scene = gait._WalkScene(walk)
     scene.people, scene.joints, scene.grounds = scene.people[:1], scene.joints[:1], scene.grounds[:1]
     for frame in (0, 29, 59):
         # all but the lamps, and the shadow, which is below the shoes' upper edge
@@ -170,7 +170,7 @@ def test_assistants_are_taller_and_keep_pace_or_stand():
     made = walks(30, assistants=1.0)
     assert {walk.assistant.stands for walk in made} == {True, False}
     for walk in made:
-        helper, patient = (gait.picture_joints(walk, person) for person in (walk.assistant, walk.patient))
+        helper, patient = (gait.compute_image_joints(walk, person) for person in (walk.assistant, walk.patient))
         assert np.ptp(helper["crown"][:, 1]) < 0.05 * walk.size[0]
         assert helper["crown"][:, 1].mean() < patient["crown"][:, 1].mean()
         apart = helper["hips"][:, 0] - patient["hips"][:, 0]
@@ -189,9 +189,9 @@ def test_frames_are_drawn_one_by_one_and_kept(size, monkeypatch):
     assert whole.shape == (20, *size, 3)
     assert whole.dtype == np.uint8
     np.testing.assert_array_equal(render(walk, [7, 0, 7]), whole[[7, 0, 7]])
-    np.testing.assert_array_equal(gait._Scene(walk).draw(7), whole[7])
+    np.testing.assert_array_equal(gait._WalkScene(walk).draw(7), whole[7])
     render(walk, [3])[:] = 0  # the caller's copy
-    monkeypatch.delattr(gait._Scene, "draw")
+    monkeypatch.delattr(gait._WalkScene, "draw")
     np.testing.assert_array_equal(render(walk, [3]), whole[[3]])
 
 
@@ -199,7 +199,7 @@ def test_people_and_rooms_differ_between_patients_and_rooms_are_shared_by_videos
     config = GaitPhantomConfig(videos_per_patient=(2, 2), assistants=0.0)
     (first, again), (other, _) = (draw_patient(config, number) for number in (0, 1))
     assert first.patient.looks == again.patient.looks != other.patient.looks
-    rooms = [gait._Scene(walk).room for walk in (first, again, other)]
+    rooms = [gait._WalkScene(walk).room for walk in (first, again, other)]
     np.testing.assert_array_equal(rooms[0], rooms[1])
     assert np.abs(rooms[0] - rooms[2]).mean() > 0.02
     assert first.patient.phase != again.patient.phase
@@ -246,7 +246,7 @@ def test_a_case_is_a_pure_function_of_the_configuration():
     )  # whatever else is drawn
     assert first != index(None, GaitPhantomConfig(patients=3, size=SMALL, seed=1)).cases
     walk = first[0].streams["video"].options
-    np.testing.assert_array_equal(gait._Scene(walk).draw(3), gait._Scene(walk).draw(3))
+    np.testing.assert_array_equal(gait._WalkScene(walk).draw(3), gait._WalkScene(walk).draw(3))
 
 
 # The laboratory
@@ -270,7 +270,7 @@ def test_in_the_laboratory_the_arms_move_with_the_trunk_alone():
 
 def test_the_laboratory_has_a_plain_backdrop_and_the_same_walkers():
     there, here = one(setting="laboratory", assistants=0.0), one(assistants=0.0)
-    assert len(np.unique(gait._Scene(there).room.reshape(-1, 3), axis=0)) == 1
+    assert len(np.unique(gait._WalkScene(there).room.reshape(-1, 3), axis=0)) == 1
     assert replace(there, setting="room", patient=here.patient) == here
     assert there.patient.phase == here.patient.phase
 
@@ -280,7 +280,7 @@ def test_the_laboratory_has_a_plain_backdrop_and_the_same_walkers():
 
 def poses(walk, frames=slice(None)):
     """Hip and knee flexion of both sides [4, T]."""
-    found = body(walk.patient)
+    found = compute_body_joints(walk.patient)
     return np.concatenate([flexion_deg(found, side) for side in ("right", "left")])[:, frames]
 
 
@@ -294,7 +294,7 @@ def bag(walk, frames=slice(None)):
 
 def steps(walk, frames=slice(None)):
     """Size of the motion of limbs against the hips from frame to frame, over its mean: mean, spread and extremes."""
-    found = body(walk.patient)
+    found = compute_body_joints(walk.patient)
     moved = [np.hypot(*np.diff((found[name] - found["hips"])[frames], axis=0).T) for name in LIMBS]
     size = np.mean(moved, axis=0)
     return np.array([size.std(), size.min(), size.max()]) / size.mean()
@@ -330,7 +330,7 @@ def test_with_the_dynamic_cue_alone_all_that_a_frame_shows_is_drawn_alike():
     assert alike([walk.speed_m_s for walk in made])
     assert alike([walk.scale for walk in made])
     assert alike([walk.patient.phase[30] % 1.0 for walk in made])
-    ways = [body(walk.patient)["hips"][[0, -1], 0] for walk in made]
+    ways = [compute_body_joints(walk.patient)["hips"][[0, -1], 0] for walk in made]
     assert alike([start for start, _ in ways])
     assert alike([end - start for start, end in ways])
     # as far ahead of an even walk, and behind it, in either class

@@ -21,7 +21,7 @@ from medvid_core.tasks import has_target
 from medvid_standard.datasets.layouts import motion_phantom
 from medvid_standard.datasets.layouts.motion_phantom import OUTPUTS, index, read_film, shuffled
 from medvid_standard.phantoms import motion
-from medvid_standard.phantoms.motion import LENGTHS, MotionPhantomConfig, draw_anatomy
+from medvid_standard.phantoms.motion import DEFAULT_CLIP_LENGTHS, MotionPhantomConfig, draw_anatomy
 
 SMALL = (32, 32)
 render = inspect.unwrap(motion.render)  # draws anew
@@ -68,7 +68,7 @@ def motion_features(frames):
 # All questions
 
 
-@pytest.mark.parametrize("question", LENGTHS)
+@pytest.mark.parametrize("question", DEFAULT_CLIP_LENGTHS)
 def test_cases_are_what_the_contract_says(question):
     config = MotionPhantomConfig(question=question, patients=4, size=(40, 48))
     made = index(None, config)
@@ -77,7 +77,7 @@ def test_cases_are_what_the_contract_says(question):
     assert len(made.cases) == {"order": 12, "study": 19}.get(question, 4)
     assert len({case.case_id for case in made.cases}) == len(made.cases)
     assert len({case.group_id for case in made.cases}) == 4
-    frames, _ = LENGTHS[question]
+    frames, _ = DEFAULT_CLIP_LENGTHS[question]
     for case in made.cases:
         visits = len(case.streams["video"].options.recordings)
         assert case.frames == frames * visits
@@ -93,7 +93,7 @@ def test_cases_are_what_the_contract_says(question):
     assert pickle.loads(pickle.dumps(case)) == case  # it travels to loading workers
 
 
-@pytest.mark.parametrize("question", LENGTHS)
+@pytest.mark.parametrize("question", DEFAULT_CLIP_LENGTHS)
 def test_a_clip_of_the_loader_holds_all_frames_and_the_target(question):
     case = cases(question, 1, size=SMALL)[0]
     clip = ClipConfig(frames=case.frames, size=SMALL)
@@ -103,7 +103,7 @@ def test_a_clip_of_the_loader_holds_all_frames_and_the_target(question):
     assert name in (sample["frame_targets"] if question in ("phase", "stall", "arrhythmia") else sample["targets"])
 
 
-@pytest.mark.parametrize("question", LENGTHS)
+@pytest.mark.parametrize("question", DEFAULT_CLIP_LENGTHS)
 def test_a_case_is_a_pure_function_of_the_configuration(question):
     first, again = cases(question, 3, size=SMALL), cases(question, 3, size=SMALL)
     assert first == again

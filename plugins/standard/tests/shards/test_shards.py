@@ -42,9 +42,9 @@ ECHO = {"cases": 5, "frames": 6, "size": [48, 48]}
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setenv(store.PATIENCE, "0")
-    monkeypatch.setattr(store, "_WORKED", set())
-    reader._table.cache_clear()
+    monkeypatch.setenv(store.RETRY_TIMEOUT_VARIABLE, "0")
+    monkeypatch.setattr(store, "_SUCCEEDED_REQUESTS", set())
+    reader._fetch_frame_table.cache_clear()
 
 
 @pytest.fixture
@@ -160,7 +160,7 @@ def drawn(source, frames):
 
 def test_streams_of_every_kind_are_kept(tmp_path, monkeypatch):
     monkeypatch.setattr(writer, "drawn", drawn, raising=False)
-    monkeypatch.setattr(writer, "AT_ONCE", 200)  # two frames
+    monkeypatch.setattr(writer, "MAX_DECODED_BYTES", 200)  # two frames
     kinds = {"video": "image", "flow": "vector", "joints": "points", "person": "mask", "ecg": "numbers"}
     streams = {name: Source(reader=f"{writer.__name__}:drawn", kind=kind) for name, kind in kinds.items()}
     case = Case(case_id="a", group_id="b", frames=5, streams=streams)
@@ -210,7 +210,7 @@ def test_start_reads_no_shard_and_a_clip_only_its_frames(packed, requests, monke
     requests.clear()
     read_images(data.index.cases[1].streams["video"], [2, 1, 4, 4])
     assert [tuple(span) for _, *span in requests] == [spans["000000001.table.json"], (first[0], fourth[1])]
-    monkeypatch.setattr(reader, "GAP", 1024)  # as if frames were large
+    monkeypatch.setattr(reader, "MERGE_GAP_BYTES", 1024)  # as if frames were large
     requests.clear()
     read_images(data.index.cases[1].streams["video"], [2, 1, 4, 4])
     assert [tuple(span) for _, *span in requests] == [(first[0], second[1]), fourth]
@@ -244,7 +244,7 @@ def test_a_damaged_case_costs_one_case_until_it_is_repaired(table, tmp_path, med
         medvid(*command)
     assert "left out c1: " in capsys.readouterr().err
     original = open_dataset(table, **TABLE)
-    assert open_dataset(out).skipped == {"(unnamed 1)": packing.LEFT_OUT}
+    assert open_dataset(out).skipped == {"(unnamed 1)": packing.SKIPPED_CASE_REASON}
     assert_same(open_dataset(out), replace(original, cases=(original.cases[0], *original.cases[2:])))
     assert b"SECRET" not in everything(out)
     with tarfile.open(out / layout.shard_name(0)) as tar:
@@ -337,7 +337,7 @@ def test_a_stopped_pack_goes_on(echo, packed, monkeypatch):
     with pytest.raises(DataError, match="data pack was stopped, repeat it"):
         open_dataset(packed)
     written, write = [], packing._write_shard
-    monkeypatch.setattr(packing, "_write_shard", lambda *given: written.append(given[1].number) or write(*given))
+    monkeypatch.setattr(packing, "_write_shard", lambda *given: written.append(given[1].index) or write(*given))
     pack("echo-phantom", words(ECHO), str(packed), 2)
     assert written == [1, 2]
     assert files(packed) == files(echo)
@@ -402,7 +402,7 @@ def test_a_refusal_is_waited_for_only_after_a_success(packed, of_s3, monkeypatch
 
     monkeypatch.setattr(LocalFileSystem, "cat_file", refusing)
     monkeypatch.setattr(store.time, "sleep", lambda seconds: None)
-    monkeypatch.setenv(store.PATIENCE, "600")
+    monkeypatch.setenv(store.RETRY_TIMEOUT_VARIABLE, "600")
     with pytest.raises(store.StoreError, match=r"cannot be used.*your credentials") as error:
         read_images(source, [0])
     assert "remove" not in str(error.value)
@@ -413,7 +413,7 @@ def test_a_refusal_is_waited_for_only_after_a_success(packed, of_s3, monkeypatch
 
 
 def test_a_server_without_ranges_or_uploads_fails_at_once(packed, monkeypatch):
-    monkeypatch.setenv(store.PATIENCE, "5")
+    monkeypatch.setenv(store.RETRY_TIMEOUT_VARIABLE, "5")
     handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=packed.parent)
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
@@ -460,7 +460,7 @@ def test_a_passing_fault_is_waited_for(packed, monkeypatch):
 
     monkeypatch.setattr(LocalFileSystem, "cat_file", flaky)
     monkeypatch.setattr(store.time, "sleep", lambda seconds: None)
-    monkeypatch.setenv(store.PATIENCE, "600")
+    monkeypatch.setenv(store.RETRY_TIMEOUT_VARIABLE, "600")
     np.testing.assert_array_equal(read_images(source, [1]), wanted)
     assert not faults
 

@@ -41,7 +41,7 @@ class Store(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture
 def served(tmp_path, monkeypatch):
-    monkeypatch.setenv(store.PATIENCE, "0.5")
+    monkeypatch.setenv(store.RETRY_TIMEOUT_VARIABLE, "0.5")
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Store) as server:
         server.folder, server.left = tmp_path / "packed", 10**9
         server.url = f"http://127.0.0.1:{server.server_port}/echo"

@@ -45,7 +45,13 @@ def s3(tmp_path, monkeypatch):
     threading.Thread(target=server.serve_forever, daemon=True).start()
     files = {name: str(tmp_path / "none") for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE")}
     where = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{server.port}", "AWS_DEFAULT_REGION": "us-east-1"}
-    for name, value in {**CREDENTIALS, **files, **where, "AWS_MAX_ATTEMPTS": "1", store.PATIENCE: "0"}.items():
+    for name, value in {
+        **CREDENTIALS,
+        **files,
+        **where,
+        "AWS_MAX_ATTEMPTS": "1",
+        store.RETRY_TIMEOUT_VARIABLE: "0",
+    }.items():
         monkeypatch.setenv(name, value)
     monkeypatch.chdir(tmp_path)
     state.system = fsspec.filesystem("s3")
