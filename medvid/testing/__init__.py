@@ -1,1 +1,1 @@
-"""Checks that every plugin has to pass: ``pytest --medvid-plugin DISTRIBUTION``."""
+"""The conformance suite for plugins (``pytest --medvid-plugin DISTRIBUTION``), and helpers for their tests."""

@@ -1,4 +1,4 @@
-"""Parity with an original: how far a model is from what the original's code computed, on fixtures.
+"""Parity tests: compare a reimplementation with stored outputs of the original code (golden fixtures).
 
 Fixtures are files of numbers in ``tests/golden`` of a repository; those too large for it lie in ``shared/golden``
 beside it. A script ``golden.py`` beside the tests holds functions that yield a row for each value compared, and prints
@@ -41,12 +41,12 @@ from medvid_core.io.json import parse_json
 
 @dataclass(frozen=True)
 class Row:
-    """One comparison.
+    """The result of comparing one value with the original's.
 
     Attributes:
         what: name of the value.
         error: its largest error; for `relative`, the norm of the error over that of the value.
-        share: the largest error as a share of what is allowed there, where 0 allows no error at all.
+        share: the largest ratio of error to tolerance; at most 1 passes. A tolerance of 0 allows no error at all.
     """
 
     what: str
@@ -79,8 +79,8 @@ def compare(what: str, got: Any, wanted: Any, atol: float, rtol: float = 0.0) ->
     Raises:
         DataError: the shapes differ.
     """
-    got, wanted = _alike(what, got, wanted)
-    return _row(what, (got - wanted).abs(), atol + rtol * wanted.abs())
+    got, wanted = _to_matching_tensors(what, got, wanted)
+    return _make_row(what, (got - wanted).abs(), atol + rtol * wanted.abs())
 
 
 def relative(what: str, got: Any, wanted: Any, tolerance: float) -> Row:
@@ -91,24 +91,24 @@ def relative(what: str, got: Any, wanted: Any, tolerance: float) -> Row:
     Raises:
         DataError: the shapes differ.
     """
-    got, wanted = _alike(what, got, wanted)
+    got, wanted = _to_matching_tensors(what, got, wanted)
     difference = (got - wanted).norm()
     error = difference / wanted.norm() if difference else difference
-    return _row(what, error, torch.tensor(tolerance, dtype=torch.float64))
+    return _make_row(what, error, torch.tensor(tolerance, dtype=torch.float64))
 
 
-def _alike(what: str, *values: Any) -> tuple[Tensor, Tensor]:
+def _to_matching_tensors(name: str, *values: Any) -> tuple[Tensor, Tensor]:
     got, wanted = (torch.as_tensor(value, dtype=torch.float64, device="cpu").detach() for value in values)
     if got.shape != wanted.shape:
-        raise DataError(f"{what} has the shape {list(got.shape)}, and the original's {list(wanted.shape)}.")
+        raise DataError(f"{name} has the shape {list(got.shape)}, and the original's {list(wanted.shape)}.")
     return got, wanted
 
 
-def _row(what: str, error: Tensor, allowed: Tensor) -> Row:
-    share = torch.where(error == 0, error, error / allowed)
+def _make_row(name: str, error: Tensor, tolerance: Tensor) -> Row:
+    error_ratio = torch.where(error == 0, error, error / tolerance)
     # NaN would be lost in a maximum taken later
-    largest = (x.nan_to_num(torch.inf, torch.inf).max().item() if x.numel() else 0.0 for x in (error, share))
-    return Row(what, *largest)
+    largest = (x.nan_to_num(torch.inf, torch.inf).max().item() if x.numel() else 0.0 for x in (error, error_ratio))
+    return Row(name, *largest)
 
 
 def rows_of(fixtures: Fixtures, name: str) -> list[Row]:
@@ -123,31 +123,32 @@ def rows_of(fixtures: Fixtures, name: str) -> list[Row]:
     return rows
 
 
-def print_table(title: str, about: str, fixtures: Fixtures, *notes: str) -> None:
+def print_table(title: str, description: str, fixtures: Fixtures, *notes: str) -> None:
     """Print the worst row of each fixture as a Markdown table.
 
     Args:
         title: the heading.
-        about: what the fixtures are, in a sentence.
+        description: what the fixtures are, in a sentence.
         fixtures: the lines of the table.
         notes: paragraphs below it.
 
     Raises:
         DataError: a fixture yields no row.
     """
-    print(f"# {title}\n\n{about}\n")
+    print(f"# {title}\n\n{description}\n")
     print(f"torch {torch.__version__}, {platform.machine()}, CPU, threads: {torch.get_num_threads()}.\n")
     print("| fixture | values | largest error | largest share of its tolerance | where | all within |")
     print("| --- | --- | --- | --- | --- | --- |")
     for name in fixtures:
         try:
             rows = rows_of(fixtures, name)
-        except SkipTest as absent:
-            print(f"| {name} | | | | {absent} | not compared |")
+        except SkipTest as skip:
+            print(f"| {name} | | | | {skip} | not compared |")
             continue
-        error, worst = max(row.error for row in rows), max(rows, key=lambda row: row.share)
-        missed = sum(not row.holds for row in rows)
-        verdict = f"**NO**, {missed} are not" if missed else "yes"
+        error = max(row.error for row in rows)
+        worst = max(rows, key=lambda row: row.share)
+        num_failed = sum(not row.holds for row in rows)
+        verdict = f"**NO**, {num_failed} are not" if num_failed else "yes"
         print(f"| {name} | {len(rows)} | {error:.1e} | {worst.share:.3f} | {worst.what} | {verdict} |", flush=True)
     for note in notes:
         print(f"\n{note}")
@@ -165,27 +166,29 @@ def read_tensors(test: str | Path, folder: str, name: str) -> dict[str, Tensor]:
         SkipTest: it is in neither; pytest skips the test.
         DataError: it is damaged.
     """
-    tensors: dict[str, Tensor] = _read(test, f"{folder}/{name}.safetensors", load)
+    tensors: dict[str, Tensor] = _read_fixture(test, f"{folder}/{name}.safetensors", load)
     return tensors
 
 
 def read_values(test: str | Path, folder: str, name: str) -> Any:
     """Read the fixture ``FOLDER/NAME.json``, as `read_tensors` does."""
-    return _read(test, f"{folder}/{name}.json", parse_json)
+    return _read_fixture(test, f"{folder}/{name}.json", parse_json)
 
 
 def fixture_file(test: str | Path, name: str) -> Path:
     """Return the file ``FOLDER/NAME`` of a fixture, found as in `read_tensors`."""
-    above = Path(test).resolve().parents
-    root = next((folder for folder in above if (folder / "tests/golden").is_dir()), above[0])
-    inside, beside = root / "tests/golden" / name, root.parent / "shared/golden" / name
-    path = next((path for path in (inside.with_name(f"{inside.name}.xz"), inside, beside) if path.is_file()), None)
-    if path is None:
-        raise SkipTest(f"the fixture {name} is neither in tests/golden nor in ../shared/golden")
-    return path
+    parents = Path(test).resolve().parents
+    root = next((folder for folder in parents if (folder / "tests/golden").is_dir()), parents[0])
+    repository_path = root / "tests/golden" / name
+    compressed_path = repository_path.with_name(f"{repository_path.name}.xz")
+    shared_path = root.parent / "shared/golden" / name
+    for path in (compressed_path, repository_path, shared_path):
+        if path.is_file():
+            return path
+    raise SkipTest(f"the fixture {name} is neither in tests/golden nor in ../shared/golden")
 
 
-def _read(test: str | Path, name: str, parse: Callable[[bytes], Any]) -> Any:
+def _read_fixture(test: str | Path, name: str, parse: Callable[[bytes], Any]) -> Any:
     path = fixture_file(test, name)
     try:
         data = path.read_bytes()
@@ -195,7 +198,10 @@ def _read(test: str | Path, name: str, parse: Callable[[bytes], Any]) -> Any:
 
 
 def stream(name: str, shape: tuple[int, ...], scale: float, offset: float = 0.0) -> Tensor:
-    """Return numbers in ``offset ± scale``, the same everywhere: SplitMix64, seeded with the CRC of the name."""
+    """Return pseudo-random numbers in ``offset ± scale`` that are identical on every platform and library version.
+
+    The generator is SplitMix64, seeded with the CRC of the name.
+    """
     z = zlib.crc32(name.encode()) + np.arange(1, int(np.prod(shape)) + 1, dtype=np.uint64) * 0x9E3779B97F4A7C15
     z = (z ^ (z >> 30)) * 0xBF58476D1CE4E5B9
     z = (z ^ (z >> 27)) * 0x94D049BB133111EB

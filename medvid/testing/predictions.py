@@ -1,4 +1,4 @@
-"""Made-up predictions for cases with known ground truth, to test metrics of anything but masks."""
+"""Synthetic predictions for cases with known ground truth, to test metrics of all tasks except segmentation."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -10,44 +10,48 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_core.tasks.scored_case import ScoredCase
 
-CASES, FRAMES = 12, 32
+NUM_CASES = 12
+NUM_FRAMES = 32
 
 Truth = Floats
-"""Of one case: a class or grade [], labels [K], numbers [D], of every frame [T], or points [T,K,2]."""
+"""The ground truth of a case: a class or grade [], labels [K], numbers [D], frame labels [T], or points [T,K,2]."""
 
 
 def described(output: OutputSpec) -> OutputSpec:
-    """Return the output, a regression with mean and standard deviation of the made-up cases."""
+    """Return the output; for a regression, with the mean and standard deviation of the synthetic targets."""
     if output.task != "regression":
         return output
-    values = np.stack([_truth(output, number) for number in range(CASES)])
+    values = np.stack([_make_truth(output, case_index) for case_index in range(NUM_CASES)])
     return replace(output, center=tuple(values.mean(0).tolist()), scale=tuple(values.std(0).tolist()))
 
 
 def perfect(output: OutputSpec) -> list[ScoredCase]:
     """Return perfectly predicted cases: every class, grade and label occurs, and anomalies in every other case."""
-    return _cases(output, lambda truth, number: _certain(output, truth))
+    return _make_cases(output, lambda truth, case_index: _make_certain_prediction(output, truth))
 
 
-def opposite(output: OutputSpec) -> list[ScoredCase]:
+def make_wrong_cases(output: OutputSpec) -> list[ScoredCase]:
     """Return the same cases, predicted wrong in every respect; numbers are those of other cases."""
-    return _cases(output, lambda truth, number: _certain(output, _wrong(output, truth, number)))
+    return _make_cases(
+        output,
+        lambda truth, case_index: _make_certain_prediction(output, _make_wrong_labels(output, truth, case_index)),
+    )
 
 
 def chance(output: OutputSpec, seed: int) -> list[ScoredCase]:
     """Return the same cases, predicted at random."""
     rng = np.random.default_rng(seed)
 
-    def draw(truth: Truth, number: int) -> Floats:
-        shape = _certain(output, truth).shape
+    def sample_prediction(truth: Truth, case_index: int) -> Floats:
+        shape = _make_certain_prediction(output, truth).shape
         if output.task in ("regression", "points"):
             return rng.uniform(20.0, 80.0, shape)
-        drawn = rng.uniform(0.05, 1.0, shape)
+        scores = rng.uniform(0.05, 1.0, shape)
         if output.task == "ordinal":
-            return np.sort(drawn)[::-1]
-        return drawn / drawn.sum(-1, keepdims=True) if output.task.endswith("classification") else drawn
+            return np.sort(scores)[::-1]
+        return scores / scores.sum(-1, keepdims=True) if output.task.endswith("classification") else scores
 
-    return _cases(output, draw)
+    return _make_cases(output, sample_prediction)
 
 
 def unknown(output: OutputSpec) -> list[ScoredCase]:
@@ -55,52 +59,56 @@ def unknown(output: OutputSpec) -> list[ScoredCase]:
     return [replace(case, true={}, true_frames={}) for case in chance(output, 99)[:2]]
 
 
-def _cases(output: OutputSpec, predict: Callable[[Truth, int], Floats]) -> list[ScoredCase]:
-    found = []
-    for number in range(CASES):
-        truth = _truth(output, number)
-        of_frames = task_of(output).belongs_to == "frame"
-        whole = {} if of_frames and output.task != "anomaly" else {output.name: truth.max() if of_frames else truth}
-        found.append(
+def _make_cases(output: OutputSpec, predict: Callable[[Truth, int], Floats]) -> list[ScoredCase]:
+    cases = []
+    for case_index in range(NUM_CASES):
+        truth = _make_truth(output, case_index)
+        has_frame_labels = task_of(output).belongs_to == "frame"
+        video_truth = {}
+        if not has_frame_labels:
+            video_truth[output.name] = np.asarray(truth, np.float64)
+        elif output.task == "anomaly":
+            video_truth[output.name] = np.asarray(truth.max(), np.float64)
+        alarm = {"threshold": 0.5, "false_alarms_per_hour": 1.0, "patients": NUM_CASES}
+        last_visit = np.full(len(output.classes), 45.0 + 5.0 * (case_index % 3))
+        cases.append(
             ScoredCase(
-                case_id=f"case {number}",
-                group_id=f"patient {number // 2}",
-                predicted={output.name: predict(truth, number)},
-                true={name: np.asarray(value, np.float64) for name, value in whole.items()},
-                true_frames={output.name: truth} if of_frames else {},
+                case_id=f"case {case_index}",
+                group_id=f"patient {case_index // 2}",
+                predicted={output.name: predict(truth, case_index)},
+                true=video_truth,
+                true_frames={output.name: truth} if has_frame_labels else {},
                 fps=25.0,
-                alarms={output.name: {"threshold": 0.5, "false_alarms_per_hour": 1.0, "patients": CASES}}
-                if output.task == "anomaly"
-                else {},
-                last={output.name: np.full(len(output.classes), 45.0 + 5.0 * (number % 3))}
-                if output.task == "regression"
-                else {},
+                alarms={output.name: alarm} if output.task == "anomaly" else {},
+                last={output.name: last_visit} if output.task == "regression" else {},
             )
         )
-    return found
+    return cases
 
 
-def _truth(output: OutputSpec, number: int) -> Truth:
-    count = len(output.classes)
+def _make_truth(output: OutputSpec, case_index: int) -> Truth:
+    num_classes = len(output.classes)
     if output.task == "multilabel":
-        return np.array([float((number // (k + 1)) % 2) for k in range(count)])
+        return np.array([float((case_index // (k + 1)) % 2) for k in range(num_classes)])
     if output.task == "regression":
-        return np.array([28.0 + 4.0 * ((number + k) % CASES) for k in range(count)])
-    frames = np.arange(FRAMES)
+        return np.array([28.0 + 4.0 * ((case_index + k) % NUM_CASES) for k in range(num_classes)])
+    frames = np.arange(NUM_FRAMES)
     if output.task == "points":
-        return np.stack([[20.0 + frames + 5 * k, 30.0 + number + 0 * frames] for k in range(count)]).transpose(2, 0, 1)
+        return np.stack(
+            [[20.0 + frames + 5 * k, 30.0 + case_index + 0 * frames] for k in range(num_classes)]
+        ).transpose(2, 0, 1)
     if output.task == "frame_classification":
-        return ((frames // 6 + number) % count).astype(np.float64)
+        return ((frames // 6 + case_index) % num_classes).astype(np.float64)
     if output.task == "instants":
-        return np.where(frames % 8 == 2, 1.0 + number % (count - 1), 0.0)
+        return np.where(frames % 8 == 2, 1.0 + case_index % (num_classes - 1), 0.0)
     if output.task == "anomaly":
-        return ((frames >= 8 + number) & (frames < 16 + number) & (number % 2 == 1)).astype(np.float64)
-    return np.array(float(number % count))
+        return ((frames >= 8 + case_index) & (frames < 16 + case_index) & (case_index % 2 == 1)).astype(np.float64)
+    return np.array(float(case_index % num_classes))
 
 
-def _wrong(output: OutputSpec, truth: Truth, number: int) -> Truth:
+def _make_wrong_labels(output: OutputSpec, truth: Truth, case_index: int) -> Truth:
     if output.task == "regression":
-        return _truth(output, number * 5 + 3)
+        return _make_truth(output, case_index * 5 + 3)
     if output.task == "points":  # turned and stretched, so that distances and angles are wrong, too
         return truth[..., ::-1] * (1.0, 3.0) + 40
     if output.task == "ordinal":  # as far off as can be
@@ -112,7 +120,7 @@ def _wrong(output: OutputSpec, truth: Truth, number: int) -> Truth:
     return 1 - truth
 
 
-def _certain(output: OutputSpec, truth: Truth) -> Floats:
+def _make_certain_prediction(output: OutputSpec, truth: Truth) -> Floats:
     """Return the prediction that gives this truth with certainty."""
     if output.task in ("classification", "frame_classification", "instants"):
         return np.asarray(truth[..., None] == np.arange(len(output.classes)), np.float64)

@@ -1,4 +1,4 @@
-"""The options ``--medvid-…`` of pytest. Loaded in every pytest run, so it imports nothing until it is asked to."""
+"""The pytest options ``--medvid-…``. Every pytest run loads this module, so its imports are deferred."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from medvid.testing.subject import Subject
+    from medvid.testing.subject import PluginUnderTest
 
-SUBJECT: pytest.StashKey[Subject] = pytest.StashKey()
+SUBJECT: pytest.StashKey[PluginUnderTest] = pytest.StashKey()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -25,9 +25,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Choose the checks for what the distribution offers, unless files were named."""
+    """Select the conformance tests for the distribution's components, unless test files were named."""
     distribution = config.getoption("--medvid-plugin", default=None)
-    if (data := config.getoption("--medvid-data", default=None)) and not Path(data).exists():
+    data = config.getoption("--medvid-data", default=None)
+    if data and not Path(data).exists():
         raise pytest.UsageError(f"--medvid-data: there is no {data}.")
     if not distribution:
         return
@@ -35,7 +36,7 @@ def pytest_configure(config: pytest.Config) -> None:
     from medvid_core.errors import PluginError
 
     try:
-        config.stash[SUBJECT] = subject.find(distribution)
+        config.stash[SUBJECT] = subject.find_plugin(distribution)
     except PluginError as error:
         raise pytest.UsageError(str(error)) from error
     config.pluginmanager.register(worker, "medvid-conformance-worker")
@@ -47,5 +48,5 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_report_header(config: pytest.Config) -> str | None:
-    """Say what is checked."""
+    """Name the plugin under test in the report's header."""
     return config.stash[SUBJECT].describe() if SUBJECT in config.stash else None

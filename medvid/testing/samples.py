@@ -1,4 +1,4 @@
-"""Small clips with known content, made through the loader itself, and helpers for the checks.
+"""Small synthetic clips with known content, loaded through the real data loader, and helpers for conformance tests.
 
 The ONNX export checks its graphs on these clips when a user runs it, so this module must not import pytest.
 """
@@ -28,11 +28,11 @@ from medvid_core.plugins import Provided, Registry, registry
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, PreprocessorSpec, resolve
 from medvid_core.tasks import task_of
 
-TINY = ("preset=tiny",)
+TINY_OVERRIDES = ("preset=tiny",)
 
 
 @dataclass(frozen=True)
-class Scene:
+class DiscScene:
     """A bright disc that moves over a dim, noisy background; with three classes, a brighter disc lies inside it."""
 
     number: int
@@ -40,7 +40,7 @@ class Scene:
     classes: int
 
     def draw(self, frame: int) -> tuple[Array, Array]:
-        """Return picture and classes of one frame, uint8 [H,W]."""
+        """Render the image and the class mask of one frame, each uint8 [H,W]."""
         height, width = self.size
         rng = np.random.default_rng([self.number, frame])
         y, x = np.mgrid[:height, :width]
@@ -50,27 +50,27 @@ class Scene:
         mask = (distance < 0.3).astype(np.uint8)
         if self.classes > 2:
             mask += distance < 0.15
-        picture = 40 + 90 * mask + rng.integers(0, 30, self.size)
-        return picture.astype(np.uint8), mask
+        image = 40 + 90 * mask + rng.integers(0, 30, self.size)
+        return image.astype(np.uint8), mask
 
 
 def read_video(source: Source, frames: Sequence[int]) -> Array:
-    """Draw the pictures, uint8 [T,H,W]."""
+    """Render the images, uint8 [T,H,W]."""
     return np.stack([source.options.draw(frame)[0] for frame in frames])
 
 
 def read_mask(source: Source, frames: Sequence[int]) -> Array:
-    """Draw the masks, uint8 [T,H,W]."""
+    """Render the masks, uint8 [T,H,W]."""
     return np.stack([source.options.draw(frame)[1] for frame in frames])
 
 
 def read_person_mask(source: Source, frames: Sequence[int]) -> Array:
-    """Draw where the disc is, uint8 [T,H,W], 0 and 255."""
+    """Render the disc as a binary mask, uint8 [T,H,W], 0 and 255."""
     return 255 * (read_mask(source, frames) > 0).astype(np.uint8)
 
 
 def read_flow(source: Source, frames: Sequence[int]) -> Array:
-    """Draw how the disc moves, float32 [T,2,H,W], in pixels."""
+    """Return the disc's optical flow, float32 [T,2,H,W], in pixels."""
     height, width = source.options.size
     step = np.array([-0.02 * width, 0.02 * height], np.float32)
     inside = (read_mask(source, frames) > 0).astype(np.float32)
@@ -80,21 +80,21 @@ def read_flow(source: Source, frames: Sequence[int]) -> Array:
 def read_joints(source: Source, frames: Sequence[int]) -> Array:
     """Return points around the disc, float32 [T,17,2], in pixels."""
     output = OutputSpec(name="joints", task="points", classes=tuple(f"joint {number}" for number in range(17)))
-    found = make_points(output, source.options, max(frames) + 1)
-    return np.array([found[frame] for frame in frames], np.float32)
+    points = make_points(output, source.options, max(frames) + 1)
+    return np.array([points[frame] for frame in frames], np.float32)
 
 
 DRAWN_STREAMS = ("person_mask", "flow", "joints")
-"""Streams of drawn cases besides video and annotation, so that models that read them can be tested."""
+"""The streams that synthetic cases have besides video and annotation, so that models that read them can be tested."""
 
 
 def read_walk(source: Source, frames: Sequence[int]) -> Array:
-    """Draw a bright figure that crosses a still, uneven background at two pixels per frame, uint8 [T,96,160]."""
-    ground = np.random.default_rng(0).integers(40, 90, (96, 160)).astype(np.uint8)
-    pictures = np.repeat(ground[None], len(frames), 0)
-    for picture, frame in zip(pictures, frames, strict=True):
-        picture[24:84, 8 + 2 * frame : 28 + 2 * frame] = 220
-    return pictures
+    """Render a bright figure that crosses a static, noisy background at two pixels per frame, uint8 [T,96,160]."""
+    background = np.random.default_rng(0).integers(40, 90, (96, 160)).astype(np.uint8)
+    images = np.repeat(background[None], len(frames), 0)
+    for image, frame in zip(images, frames, strict=True):
+        image[24:84, 8 + 2 * frame : 28 + 2 * frame] = 220
+    return images
 
 
 def read_walking_joints(source: Source, frames: Sequence[int]) -> Array:
@@ -104,7 +104,7 @@ def read_walking_joints(source: Source, frames: Sequence[int]) -> Array:
 
 
 def make_walk() -> Case:
-    """Return a drawn video of a walking person, for preprocessors of whole videos."""
+    """Return a synthetic video of a walking person, for preprocessors of whole videos."""
     streams = {
         "video": Source(reader=f"{__name__}:read_walk"),
         "joints": Source(reader=f"{__name__}:read_walking_joints", kind="points"),
@@ -113,9 +113,9 @@ def make_walk() -> Case:
 
 
 def make_case(number: int, frames: int, size: tuple[int, int], output: OutputSpec) -> Case:
-    """Return a drawn video."""
+    """Return a synthetic case of a moving disc, with targets for this output. ``number`` varies the content."""
     classes = max(2, len(output.classes)) if output.task == "segmentation" else 2
-    scene = Scene(number, size, classes)
+    scene = DiscScene(number, size, classes)
     targets, frame_targets = make_targets(output, number, frames)
     return Case(
         case_id=f"case {number}",
@@ -136,7 +136,7 @@ def make_case(number: int, frames: int, size: tuple[int, int], output: OutputSpe
     )
 
 
-def make_points(output: OutputSpec, scene: Scene, frames: int) -> dict[int, tuple[Point, ...]]:
+def make_points(output: OutputSpec, scene: DiscScene, frames: int) -> dict[int, tuple[Point, ...]]:
     """Return points that move with the disc: its middle, and others to the right of it."""
     height, width = scene.size
     return {
@@ -159,7 +159,8 @@ def make_targets(
     For anomalies, even cases have a label for every frame, abnormal in their second half; odd cases are normal and have
     one label for the whole video.
     """
-    classes, name = len(output.classes), output.name
+    classes = len(output.classes)
+    name = output.name
     if output.task in ("segmentation", "points"):
         return {}, {}
     if output.task == "multilabel":
@@ -176,10 +177,10 @@ def make_targets(
     return {name: number % classes}, {}
 
 
-def beside(registry: Registry, streams: Sequence[str]) -> list[str]:
+def list_tabular_streams(registry: Registry, streams: Sequence[str]) -> list[str]:
     """Return the streams that no plugin provides: each is taken to be one number per case, such as an age."""
-    made = {stream for spec in registry.specs(PreprocessorSpec) for stream in spec.provides}
-    return [stream for stream in streams if stream not in (*LOADED_STREAMS, *DRAWN_STREAMS, *made)]
+    derived_streams = {stream for spec in registry.specs(PreprocessorSpec) for stream in spec.provides}
+    return [stream for stream in streams if stream not in (*LOADED_STREAMS, *DRAWN_STREAMS, *derived_streams)]
 
 
 def make_sample(
@@ -200,14 +201,15 @@ def make_sample(
         size: height and width.
         spec: the input that the model is made for.
         steps: preprocessors that add streams.
-        present: how many frames the video has; the rest of the clip is padding. None: all.
+        present: the number of real frames; the rest of the clip is padding. None: all.
     """
     spec = spec or ClipSpec()
     case = make_case(number, frames if present is None else present, size, output)
-    numbers = {
-        name: Source(reader="", kind="numbers", options=(0.5 + number,)) for name in beside(registry(), spec.streams)
+    tabular_streams = {
+        name: Source(reader="", kind="numbers", options=(0.5 + number,))
+        for name in list_tabular_streams(registry(), spec.streams)
     }
-    case = replace(case, streams={**case.streams, **numbers})
+    case = replace(case, streams={**case.streams, **tabular_streams})
     clip = ClipConfig(frames=frames, size=size)
     indices, real = window(0, case.frames, clip)
     return load_sample(case, indices, real, ClipPlan(clip, spec, steps))
@@ -224,16 +226,16 @@ def random_outputs(output: OutputSpec, batch: Batch, seed: int = 0, scale: float
 
 def without_labels(batch: Batch) -> Batch:
     """Return the batch without any annotation."""
-    bare = copy.deepcopy(batch)
-    bare["mask"] = torch.full_like(bare["mask"], UNLABELLED)
-    bare["mask_labelled"] = torch.zeros_like(bare["mask_labelled"])
+    unlabelled = copy.deepcopy(batch)
+    unlabelled["mask"] = torch.full_like(unlabelled["mask"], UNLABELLED)
+    unlabelled["mask_labelled"] = torch.zeros_like(unlabelled["mask_labelled"])
     for key in ("targets_present", "frame_targets_present"):
-        bare[key] = {name: torch.zeros_like(known) for name, known in bare[key].items()}
-    return bare
+        unlabelled[key] = {name: torch.zeros_like(known) for name, known in unlabelled[key].items()}
+    return unlabelled
 
 
 def with_other_padding(batch: Batch) -> Batch:
-    """Return the batch with different pictures and masks in the padding frames."""
+    """Return the batch with different images and masks in the padding frames."""
     changed = copy.deepcopy(batch)
     padding = ~changed["frame_real"]
     changed["video"][padding] = 1 - changed["video"][padding]
@@ -241,16 +243,16 @@ def with_other_padding(batch: Batch) -> Batch:
     return changed
 
 
-def all_labelled(batch: Batch) -> Batch:
-    """Return the batch with every frame marked as annotated, including padding: a loss has to check both marks."""
+def with_all_frames_labelled(batch: Batch) -> Batch:
+    """Mark every frame as annotated, including padding: a loss must check ``frame_real`` and ``mask_labelled``."""
     return {**batch, "mask_labelled": torch.ones_like(batch["mask_labelled"])}
 
 
 def total(loss: Loss, outputs: Mapping[str, Tensor], batch: Batch) -> Tensor:
     """Return the loss as the engine computes it, ``Σ sum / count``."""
     counts = loss.counts(batch)
-    parts = [value / counts[name].clamp(min=1) for name, value in loss(outputs, batch).items()]
-    return torch.stack(parts).sum()
+    terms = [value / counts[name].clamp(min=1) for name, value in loss(outputs, batch).items()]
+    return torch.stack(terms).sum()
 
 
 @dataclass(frozen=True)
@@ -263,14 +265,14 @@ class ModelUnderTest:
 
     @property
     def spec(self) -> ModelSpec:
-        """What its plugin declares."""
+        """The spec that its plugin declares."""
         assert isinstance(self.provided.spec, ModelSpec)
         return self.provided.spec
 
     @cached_property
     def composed(self) -> ResolvedConfig:
         """The configuration of a run on the tiny preset."""
-        return compose(self.registry, self.provided.full_name, overrides=TINY)
+        return compose(self.registry, self.provided.full_name, overrides=TINY_OVERRIDES)
 
     @property
     def frames(self) -> int:
@@ -296,9 +298,12 @@ class ModelUnderTest:
     ) -> Batch:
         """Make a batch of different clips."""
         spec = input_of(self.spec, self.composed.config.model.config)
-        steps = plan_steps(self.registry, spec.streams, (*DRAWN_STREAMS, *beside(self.registry, spec.streams)))
-        frames, size = frames or self.frames, size or self.size
-        return collate([make_sample(n, self.output, frames, size, spec, steps, present) for n in range(clips)])
+        steps = plan_steps(
+            self.registry, spec.streams, (*DRAWN_STREAMS, *list_tabular_streams(self.registry, spec.streams))
+        )
+        frames = frames or self.frames
+        size = size or self.size
+        return collate([make_sample(index, self.output, frames, size, spec, steps, present) for index in range(clips)])
 
     def loss(self) -> Loss:
         """Build its recipe's loss."""
@@ -313,13 +318,13 @@ def run(network: nn.Module, batch: Batch) -> dict[str, Tensor]:
     return outputs
 
 
-def pick(batch: Mapping[str, Any], clips: Sequence[int]) -> Batch:
+def select_batch_clips(batch: Mapping[str, Any], clips: Sequence[int]) -> Batch:
     """Return some clips of a batch, in the given order."""
     return cast(Batch, select_clips(dict(batch), list(clips)))
 
 
-def cut_labels(batch: Batch) -> Batch:
-    """Return the batch with a quarter of the pixels unlabelled, spread over the picture."""
+def with_unlabelled_pixels(batch: Batch) -> Batch:
+    """Return the batch with a quarter of the pixels unlabelled, spread over the image."""
     mask = batch["mask"].clone()
     mask[..., ::2, ::2] = UNLABELLED
     return {**batch, "mask": mask}

@@ -1,4 +1,4 @@
-"""The distribution under test: what it offers, and which checks it needs. Imports no torch."""
+"""The plugin distribution under test: its components, and the conformance tests they need. Imports no torch."""
 
 import functools
 import importlib.metadata
@@ -23,15 +23,15 @@ from medvid_core.specs import (
     Spec,
 )
 
-HEAVY = ("torch", "torchvision", "monai", "timm", "transformers", "av", "cv2")
+HEAVY_MODULES = ("torch", "torchvision", "monai", "timm", "transformers", "av", "cv2")
 """Modules that take seconds to import: listing plugins must not import them."""
 
-_NO_REFERENCES = ("name", "base", "module", "prompts", "recorded")
-"""The texts of a spec that are names of components or of whole modules."""
+_NON_REFERENCE_FIELDS = ("name", "base", "module", "prompts", "recorded")
+"""The string fields of a spec that name components or whole modules, rather than a ``module:attribute``."""
 
 CHECKS = Path(__file__).with_name("conformance")
 
-_OUTPUTS = {
+_CLASSES_BY_TASK = {
     "segmentation": (("foreground",), ("background", "chamber", "wall")),
     "classification": (("normal", "mild", "severe"),),
     "multilabel": (("stenosis", "regurgitation", "effusion"),),
@@ -46,23 +46,23 @@ _OUTPUTS = {
 
 def outputs_of(task: str) -> list[OutputSpec]:
     """Return the outputs with which a component of this task is tested: one and three classes for segmentation."""
-    return [OutputSpec(name="answer", task=task, classes=classes) for classes in _OUTPUTS.get(task, ())]
+    return [OutputSpec(name="answer", task=task, classes=classes) for classes in _CLASSES_BY_TASK.get(task, ())]
 
 
 @dataclass(frozen=True)
-class Subject:
-    """An installed plugin distribution, its offers and its problems."""
+class PluginUnderTest:
+    """An installed plugin distribution, with its components and its loading problems."""
 
     registry: Registry
     distribution: str
 
     @property
     def provided(self) -> list[tuple[str, Provided]]:
-        """Kind and entry of everything it offers."""
+        """The kind and registry entry of each of its components."""
         return [(kind, entry) for kind in KINDS for entry in self.of_kind(kind)]
 
     def of_kind(self, kind: str) -> list[Provided]:
-        """Return its models, data sets, …"""
+        """Return its components of one kind, such as "model" or "dataset"."""
         return [entry for entry in self.registry.provided[kind] if entry.distribution == self.distribution]
 
     @property
@@ -77,63 +77,63 @@ class Subject:
         return [entry_point.module for entry_point in entry_points]
 
     def checks(self) -> list[Path]:
-        """Return the files of checks for what it offers."""
+        """Return the conformance test files for the kinds of component that it provides."""
         offered = [kind for kind in KINDS if self.of_kind(kind)]
         return [CHECKS / "plugin.py", *(CHECKS / f"{kind}.py" for kind in offered)]
 
     def describe(self) -> str:
         """Return one line for the head of the test report."""
-        offers = ", ".join(f"{kind} {entry.spec.name}" for kind, entry in self.provided) or "nothing"
-        return f"medvid plugin: {self.distribution} {self.registry.distributions[self.distribution]} ({offers})"
+        components = ", ".join(f"{kind} {entry.spec.name}" for kind, entry in self.provided) or "nothing"
+        return f"medvid plugin: {self.distribution} {self.registry.distributions[self.distribution]} ({components})"
 
 
-def find(distribution: str) -> Subject:
+def find_plugin(distribution: str) -> PluginUnderTest:
     """Return the installed plugin distribution of this name.
 
     Raises:
         PluginError: there is none, or it failed to load; the text lists those that there are, and all problems.
     """
     registry = plugins.registry()
-    wanted = normalise(distribution)
+    normalised_name = normalise(distribution)
     for name in registry.distributions:
-        if normalise(name) == wanted:
-            return Subject(registry, name)
-    known = sorted(registry.distributions)
-    failed = any(normalise(problem.distribution) == wanted for problem in registry.problems)
-    what = "did not load" if failed else "is not installed"
-    hint = "" if failed else did_you_mean(distribution, known)
-    lines = [f"--medvid-plugin: the plugin {distribution!r} {what}.{hint} Loaded: {', '.join(known)}."]
+        if normalise(name) == normalised_name:
+            return PluginUnderTest(registry, name)
+    loaded_names = sorted(registry.distributions)
+    has_failed = any(normalise(problem.distribution) == normalised_name for problem in registry.problems)
+    status = "did not load" if has_failed else "is not installed"
+    hint = "" if has_failed else did_you_mean(distribution, loaded_names)
+    lines = [f"--medvid-plugin: the plugin {distribution!r} {status}.{hint} Loaded: {', '.join(loaded_names)}."]
     raise PluginError("\n".join([*lines, *(str(problem) for problem in registry.problems)]))
 
 
-def subject_of(metafunc: pytest.Metafunc) -> Subject:
-    """Return what is under test."""
+def get_plugin_under_test(metafunc: pytest.Metafunc) -> PluginUnderTest:
+    """Return the plugin that ``--medvid-plugin`` names."""
     distribution = metafunc.config.getoption("--medvid-plugin", default=None)
     if not distribution:
         raise pytest.UsageError("These checks need --medvid-plugin DISTRIBUTION.")
-    return find(distribution)
+    return find_plugin(distribution)
 
 
-def references(spec: Spec) -> Iterator[tuple[str, str]]:
+def iterate_references(spec: Spec) -> Iterator[tuple[str, str]]:
     """Yield field and ``module:attribute`` of every reference a spec holds."""
-    for name in (field.name for field in fields(spec) if field.name not in _NO_REFERENCES):
+    for name in (field.name for field in fields(spec) if field.name not in _NON_REFERENCE_FIELDS):
         value = getattr(spec, name)
         if value and isinstance(value, str):
             yield name, value
     if isinstance(spec, ModelSpec):
         for source, reference in spec.importers.items():
             yield f"importers[{source!r}]", reference
-        for number, candidate in enumerate(spec.candidates):
+        for index, candidate in enumerate(spec.candidates):
             functions = {"inspect": candidate.inspect, "refine": candidate.refine}
-            yield from ((f"candidates[{number}].{name}", text) for name, text in functions.items() if text)
+            yield from ((f"candidates[{index}].{name}", text) for name, text in functions.items() if text)
         if spec.prompts:
             yield from ((f"prompts: {name}", f"{spec.prompts}:{name}") for name in ("read", "annotated"))
     if isinstance(spec, CommandSpec | ReaderSpec):
-        for name in required_references(spec):
+        for name in list_required_references(spec):
             yield name, f"{spec.module}:{name}"
 
 
-def required_references(spec: Spec) -> tuple[str, ...]:
+def list_required_references(spec: Spec) -> tuple[str, ...]:
     """Return the fields of a spec that must name something, or the functions that its module must have."""
     if isinstance(spec, CommandSpec):
         return "add_arguments", "run"
@@ -157,13 +157,13 @@ def heavy_after_import(modules: tuple[str, ...]) -> list[str]:
         "print('\\n'.join(name for name in sys.argv[2].split(',') if name in sys.modules))"
     )
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}
-    done = subprocess.run(
-        [sys.executable, "-c", code, ",".join(modules), ",".join(HEAVY)],
+    process = subprocess.run(
+        [sys.executable, "-c", code, ",".join(modules), ",".join(HEAVY_MODULES)],
         capture_output=True,
         text=True,
         check=False,
         env=environment,
     )
-    if done.returncode:
-        raise PluginError(f"Importing {', '.join(modules)} failed:\n{done.stderr}")
-    return done.stdout.split()
+    if process.returncode:
+        raise PluginError(f"Importing {', '.join(modules)} failed:\n{process.stderr}")
+    return process.stdout.split()

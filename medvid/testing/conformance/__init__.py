@@ -1,4 +1,4 @@
-"""What medvid promises about every plugin, one file for each kind of component it offers, one test for each promise.
+"""The conformance tests of plugins: one file for each kind of component, and one test for each requirement.
 
-The docstring of a test is the promise.
+The docstring of a test states the requirement.
 """

@@ -1,4 +1,8 @@
-"""Promises of a loss, tested with made-up predictions for the clips of `medvid.testing.samples`."""
+"""Conformance tests of a loss, with random predictions for the clips of `medvid.testing.samples`.
+
+A loss consists of named terms, which messages call parts. For each it returns a sum and a count; training divides the
+two after adding them up over micro-batches and processes.
+"""
 
 import copy
 import warnings
@@ -14,17 +18,17 @@ from torch import Tensor
 from medvid.testing.losses import RepeatableLoss, make_repeatable, select_supervised
 from medvid.testing.samples import (
     ModelUnderTest,
-    all_labelled,
-    cut_labels,
     make_sample,
-    pick,
     random_outputs,
+    select_batch_clips,
     total,
+    with_all_frames_labelled,
     with_other_padding,
+    with_unlabelled_pixels,
     without_labels,
 )
-from medvid.testing.subject import outputs_of, subject_of
-from medvid.testing.worker import RunElsewhere
+from medvid.testing.subject import get_plugin_under_test, outputs_of
+from medvid.testing.worker import RunInSubprocess
 from medvid_core.data.batches import collate
 from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import ConfigError
@@ -34,7 +38,8 @@ from medvid_core.tasks import task_of
 
 pytestmark = pytest.mark.usefixtures("single_thread")
 
-FRAMES, SIZE = 4, (32, 32)
+FRAMES = 4
+SIZE = (32, 32)
 
 
 @dataclass(frozen=True)
@@ -47,14 +52,15 @@ class LossUnderTest:
 
     @cached_property
     def loss(self) -> Loss:
-        """The loss; the check is skipped if it refuses the output, or if no network gives all that it reads."""
+        """The loss. The test is skipped if it rejects the output, or if no network provides all outputs it reads."""
         try:
-            built = build_loss(self.spec, resolve(self.spec.config)(), (self.output,))
+            raw_loss = build_loss(self.spec, resolve(self.spec.config)(), (self.output,))
         except ConfigError as error:
             pytest.skip(f"refuses this output: {error}")
         batch = self.batch()
         network = self.model.build() if self.model else None
-        if (loss := make_repeatable(built, random_outputs(self.output, batch), batch, network)) is None:
+        loss = make_repeatable(raw_loss, random_outputs(self.output, batch), batch, network)
+        if loss is None:
             pytest.skip("it reads further outputs: to have it tried, name it in the recipe of a model that gives them")
         return loss
 
@@ -68,12 +74,15 @@ class LossUnderTest:
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Try every check on each loss, for each of its tasks."""
-    subject = subject_of(metafunc)
+    subject = get_plugin_under_test(metafunc)
 
     def find_model(loss: LossSpec, output: OutputSpec) -> ModelUnderTest | None:
-        models = (ModelUnderTest(subject.registry, entry, output) for entry in subject.of_kind("model"))
-        named = (each for each in models if loss.name in map(each.spec.recipe.get, ("loss", "loss.name")))
-        return next((each for each in named if output.task in each.spec.tasks), None)
+        for entry in subject.of_kind("model"):
+            model = ModelUnderTest(subject.registry, entry, output)
+            recipe = model.spec.recipe
+            if loss.name in (recipe.get("loss"), recipe.get("loss.name")) and output.task in model.spec.tasks:
+                return model
+        return None
 
     losses = [
         LossUnderTest(entry.spec, output, find_model(entry.spec, output))
@@ -96,8 +105,10 @@ def _assert_close(left: dict[str, Tensor], right: dict[str, Tensor], what: str) 
 
 def test_parts_are_scalars_with_counts(under_test: LossUnderTest) -> None:
     """Each sum is a scalar with a count; some sum is differentiable, and no count is."""
-    loss, batch = under_test.loss, under_test.batch()
-    counts, sums = loss.counts(batch), loss(random_outputs(under_test.output, batch), batch)
+    loss = under_test.loss
+    batch = under_test.batch()
+    counts = loss.counts(batch)
+    sums = loss(random_outputs(under_test.output, batch), batch)
     assert counts.keys() >= sums.keys(), f"counts has {sorted(counts)}, the sums {sorted(sums)}"
     for name in sums:
         assert sums[name].shape == counts[name].shape == (), f"part {name!r} is not a scalar"
@@ -108,15 +119,16 @@ def test_parts_are_scalars_with_counts(under_test: LossUnderTest) -> None:
 
 def test_batch_and_outputs_are_left_alone(under_test: LossUnderTest) -> None:
     """Computing the loss changes neither batch nor outputs, and counts stay the same."""
-    loss, batch = under_test.loss, under_test.batch()
+    loss = under_test.loss
+    batch = under_test.batch()
     outputs = random_outputs(under_test.output, batch)
     before: Mapping[str, Any] = copy.deepcopy(batch)
     after: Mapping[str, Any] = batch
-    kept = {name: value.detach().clone() for name, value in outputs.items()}
+    outputs_before = {name: value.detach().clone() for name, value in outputs.items()}
     counts = loss.counts(batch)
     loss(outputs, batch)
     _assert_close(loss.counts(batch), counts, "counts before and after")
-    for name, value in kept.items():
+    for name, value in outputs_before.items():
         assert torch.equal(outputs[name], value), f"the loss changed the output {name!r}"
     for name, value in before.items():
         if isinstance(value, Tensor):
@@ -124,32 +136,42 @@ def test_batch_and_outputs_are_left_alone(under_test: LossUnderTest) -> None:
 
 
 def test_sums_and_counts_add_up(under_test: LossUnderTest) -> None:
-    """A part is a sum beside its count, not a mean; one that compares the clips of a batch only gets a warning."""
-    loss, batch = under_test.loss, under_test.batch()
+    """A term is a sum with a count, not a mean. One that compares the clips of a batch only gets a warning."""
+    loss = under_test.loss
+    batch = under_test.batch()
     outputs = random_outputs(under_test.output, batch)
 
-    def compute(*batches: list[int]) -> dict[str, Tensor]:
-        picked = [(pick(batch, clips), {name: value[clips] for name, value in outputs.items()}) for clips in batches]
-        sums, counts = [loss(own, clips) for clips, own in picked], [loss.counts(clips) for clips, _ in picked]
+    def accumulate(*micro_batches: list[int]) -> dict[str, Tensor]:
+        """Return each term as training computes it from micro-batches, given as lists of clip indices."""
+        sums = []
+        counts = []
+        for clips in micro_batches:
+            micro_batch = select_batch_clips(batch, clips)
+            sums.append(loss({name: value[clips] for name, value in outputs.items()}, micro_batch))
+            counts.append(loss.counts(micro_batch))
         return {
-            part: torch.as_tensor(sum(each.get(part, 0) for each in sums) / sum(each.get(part, 0) for each in counts))
-            for part in sums[0]
+            term: torch.as_tensor(sum(row.get(term, 0) for row in sums) / sum(row.get(term, 0) for row in counts))
+            for term in sums[0]
         }
 
-    whole, divided, doubled = compute([0, 1]), compute([0], [1]), compute([0, 1, 0, 1])
-    for part, value in whole.items():
-        ratio = (doubled[part] / value).item()
-        assert ratio != pytest.approx(0.5, 0.01), f"sums: part {part!r} is a mean, which its count would divide again"
-        assert ratio != pytest.approx(2, 0.01), f"counts: that of part {part!r} does not grow with the batch"
-        if not torch.allclose(divided.get(part, value), value, rtol=1e-4, atol=1e-5, equal_nan=True):
-            warnings.warn(f"part {part!r} depends on train.accumulate and on the number of processes", stacklevel=1)
+    one_batch = accumulate([0, 1])
+    two_micro_batches = accumulate([0], [1])
+    doubled_batch = accumulate([0, 1, 0, 1])
+    for term, value in one_batch.items():
+        ratio = (doubled_batch[term] / value).item()
+        assert ratio != pytest.approx(0.5, 0.01), f"sums: part {term!r} is a mean, which its count would divide again"
+        assert ratio != pytest.approx(2, 0.01), f"counts: that of part {term!r} does not grow with the batch"
+        if not torch.allclose(two_micro_batches.get(term, value), value, rtol=1e-4, atol=1e-5, equal_nan=True):
+            warnings.warn(f"part {term!r} depends on train.accumulate and on the number of processes", stacklevel=1)
 
 
 def test_nothing_annotated_costs_nothing(under_test: LossUnderTest) -> None:
-    """A part whose count is zero is zero, with finite gradients: no division by zero."""
-    loss, batch = under_test.loss, without_labels(under_test.batch())
+    """A term whose count is zero is zero, with finite gradients: no division by zero."""
+    loss = under_test.loss
+    batch = without_labels(under_test.batch())
     outputs = random_outputs(under_test.output, batch)
-    counts, sums = loss.counts(batch), loss(outputs, batch)
+    counts = loss.counts(batch)
+    sums = loss(outputs, batch)
     for name, value in sums.items():
         assert value.isfinite(), f"part {name!r} is {value.item()}"
         assert counts[name] > 0 or value == 0, f"part {name!r} counts nothing and is {value.item()}"
@@ -161,7 +183,8 @@ def test_nothing_annotated_costs_nothing(under_test: LossUnderTest) -> None:
 @pytest.mark.parametrize("scale", [1.0, 100.0])
 def test_gradients_are_finite(under_test: LossUnderTest, scale: float) -> None:
     """Loss and gradients are finite, even for very confident predictions."""
-    loss, batch = under_test.loss, under_test.batch()
+    loss = under_test.loss
+    batch = under_test.batch()
     outputs = random_outputs(under_test.output, batch, scale=scale)
     value = total(loss, outputs, batch)
     torch.autograd.backward(value)
@@ -172,34 +195,38 @@ def test_gradients_are_finite(under_test: LossUnderTest, scale: float) -> None:
 
 
 def test_padding_does_not_count(under_test: LossUnderTest) -> None:
-    """Picture, mask and prediction of padding frames do not matter."""
-    loss, batch = under_test.loss, all_labelled(under_test.batch(present=FRAMES - 1))
+    """Image, mask and prediction of padding frames do not matter."""
+    loss = under_test.loss
+    batch = with_all_frames_labelled(under_test.batch(present=FRAMES - 1))
     outputs = random_outputs(under_test.output, batch)
-    other, changed = with_other_padding(batch), dict(outputs)
+    other_batch = with_other_padding(batch)
+    other_outputs = dict(outputs)
     if task_of(under_test.output).belongs_to != "clip":
         name = under_test.output.name
-        changed[name] = outputs[name].detach().clone()
-        changed[name][~batch["frame_real"]] = 7.0
-    _assert_close(loss.counts(batch), loss.counts(other), "counts with other padding")
-    _assert_close(loss(outputs, batch), loss(changed, other), "sums with other padding")
+        other_outputs[name] = outputs[name].detach().clone()
+        other_outputs[name][~batch["frame_real"]] = 7.0
+    _assert_close(loss.counts(batch), loss.counts(other_batch), "counts with other padding")
+    _assert_close(loss(outputs, batch), loss(other_outputs, other_batch), "sums with other padding")
 
 
 def test_frames_without_annotation_do_not_count(under_test: LossUnderTest) -> None:
     """In frames without annotation, the mask does not matter. Nor does the prediction, unless the loss says so."""
     if under_test.output.task != "segmentation":
         pytest.skip("masks are of segmentation")
-    loss, batch, name = under_test.loss, under_test.batch(), under_test.output.name
+    loss = under_test.loss
+    batch = under_test.batch()
+    name = under_test.output.name
     batch["mask_labelled"][:, 1::2] = False
     outputs = random_outputs(under_test.output, batch)
-    other, changed = copy.deepcopy(batch), outputs[name].detach().clone()
-    other["mask"][~batch["mask_labelled"]] = 0
+    other_batch = copy.deepcopy(batch)
+    other_logits = outputs[name].detach().clone()
+    other_batch["mask"][~batch["mask_labelled"]] = 0
     if not under_test.spec.unlabelled:
-        changed[~batch["mask_labelled"]] = 7.0
-    _assert_close(loss.counts(batch), loss.counts(other), "counts with other masks")
-    _assert_close(loss(outputs, batch), loss(outputs, other), "sums with other masks")
-    before, after = (
-        select_supervised(loss, sums, batch) for sums in (loss(outputs, batch), loss({name: changed}, other))
-    )
+        other_logits[~batch["mask_labelled"]] = 7.0
+    _assert_close(loss.counts(batch), loss.counts(other_batch), "counts with other masks")
+    _assert_close(loss(outputs, batch), loss(outputs, other_batch), "sums with other masks")
+    before = select_supervised(loss, loss(outputs, batch), batch)
+    after = select_supervised(loss, loss({name: other_logits}, other_batch), batch)
     _assert_close(before, after, "sums with other masks")
 
 
@@ -209,11 +236,14 @@ def test_unlabelled_pixels_do_not_count(under_test: LossUnderTest) -> None:
         pytest.skip("masks are of segmentation")
     if under_test.spec.unlabelled:
         pytest.skip("the loss learns from unlabelled pixels")
-    loss, batch, name = under_test.loss, cut_labels(under_test.batch()), under_test.output.name
+    loss = under_test.loss
+    batch = with_unlabelled_pixels(under_test.batch())
+    name = under_test.output.name
     outputs = random_outputs(under_test.output, batch)
-    unknown = (batch["mask"] == UNLABELLED).unsqueeze(2)
-    changed = torch.where(unknown, -outputs[name], outputs[name])
-    before, after = (select_supervised(loss, loss(each, batch), batch) for each in (outputs, {name: changed}))
+    is_unlabelled = (batch["mask"] == UNLABELLED).unsqueeze(2)
+    other_logits = torch.where(is_unlabelled, -outputs[name], outputs[name])
+    before = select_supervised(loss, loss(outputs, batch), batch)
+    after = select_supervised(loss, loss({name: other_logits}, batch), batch)
     _assert_close(before, after, "sums with other predictions there")
 
 
@@ -221,22 +251,28 @@ def test_right_costs_less_than_wrong(under_test: LossUnderTest) -> None:
     """A prediction that is right everywhere costs less than one that is wrong everywhere."""
     if under_test.output.task != "segmentation":
         pytest.skip("tried on segmentation")
-    loss, batch, name = under_test.loss, under_test.batch(), under_test.output.name
+    loss = under_test.loss
+    batch = under_test.batch()
+    name = under_test.output.name
     classes = len(under_test.output.classes)
     mask = batch["mask"].unsqueeze(2)
-    right = mask == (1 if classes == 1 else torch.arange(classes).view(-1, 1, 1))
-    logits = torch.where(right, 8.0, -8.0)
-    good, bad = total(loss, {name: logits}, batch), total(loss, {name: -logits}, batch)
-    assert good < bad, f"a right prediction costs {good.item():.4f}, a wrong one {bad.item():.4f}"
+    one_hot = mask == (1 if classes == 1 else torch.arange(classes).view(-1, 1, 1))
+    logits = torch.where(one_hot, 8.0, -8.0)
+    right_loss = total(loss, {name: logits}, batch)
+    wrong_loss = total(loss, {name: -logits}, batch)
+    assert right_loss < wrong_loss, (
+        f"a right prediction costs {right_loss.item():.4f}, a wrong one {wrong_loss.item():.4f}"
+    )
 
 
-def _count(spec: LossSpec, output: OutputSpec, batch: Batch) -> dict[str, Tensor]:
+def _compute_counts(spec: LossSpec, output: OutputSpec, batch: Batch) -> dict[str, Tensor]:
     return RepeatableLoss(build_loss(spec, resolve(spec.config)(), (output,))).counts(batch)
 
 
-def test_reaches_a_spawned_worker(under_test: LossUnderTest, spawned: RunElsewhere) -> None:
+def test_reaches_a_spawned_worker(under_test: LossUnderTest, spawned: RunInSubprocess) -> None:
     """Another process builds the loss from its spec, and counts the same."""
-    loss, batch = under_test.loss, under_test.batch()
+    loss = under_test.loss
+    batch = under_test.batch()
     _assert_close(
-        spawned(_count, under_test.spec, under_test.output, batch), loss.counts(batch), "counts there and here"
+        spawned(_compute_counts, under_test.spec, under_test.output, batch), loss.counts(batch), "counts there and here"
     )

@@ -1,4 +1,4 @@
-"""Promises of a model, tested on its tiny preset, on the CPU."""
+"""Conformance tests of a model, on its tiny preset and on the CPU."""
 
 import fnmatch
 import warnings
@@ -14,10 +14,17 @@ from torch.utils._pytree import tree_leaves
 from medvid.own.stepping import has_exact_steps
 from medvid.prediction.abilities import find_abilities
 from medvid.prediction.stages.states import stream_step
-from medvid.testing.losses import STEPS, make_repeatable, select_supervised
-from medvid.testing.samples import ModelUnderTest, all_labelled, pick, random_outputs, run, with_other_padding
-from medvid.testing.subject import outputs_of, subject_of
-from medvid.testing.worker import RunElsewhere
+from medvid.testing.losses import TOTAL_STEPS, make_repeatable, select_supervised
+from medvid.testing.samples import (
+    ModelUnderTest,
+    random_outputs,
+    run,
+    select_batch_clips,
+    with_all_frames_labelled,
+    with_other_padding,
+)
+from medvid.testing.subject import get_plugin_under_test, outputs_of
+from medvid.testing.worker import RunInSubprocess
 from medvid.training.optimizer import freeze
 from medvid_core.config.model import get_preset_settings
 from medvid_core.contract import check_logits
@@ -39,7 +46,7 @@ OVERFIT_LR = 1e-2
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Try every check on each model, for each of its tasks."""
-    subject = subject_of(metafunc)
+    subject = get_plugin_under_test(metafunc)
     models = [
         ModelUnderTest(subject.registry, entry, output)
         for entry in subject.of_kind("model")
@@ -68,38 +75,38 @@ def _assert_close(left: dict[str, Tensor], right: dict[str, Tensor], what: str) 
         torch.testing.assert_close(left[name], right[name], rtol=1e-5, atol=1e-5, msg=lambda m: f"{what}: {m}")
 
 
-def _answer(network: nn.Module, batch: Batch) -> dict[str, Tensor]:
+def _predict(network: nn.Module, batch: Batch) -> dict[str, Tensor]:
     """Return the outputs that are scored, without those that only the loss reads."""
     outputs = run(network, batch)
     return {output.name: outputs[output.name] for output in describe(network).outputs}
 
 
-def _assert_fits(model: ModelUnderTest, batch: Batch) -> None:
-    (answer,) = _answer(model.build(), batch).values()  # it has its shape, or the core would have refused it
-    assert answer.is_floating_point(), f"output is {answer.dtype}, should be float32"
-    assert answer.isfinite().all(), "output holds NaN or infinity"
+def _assert_valid_output(model: ModelUnderTest, batch: Batch) -> None:
+    (prediction,) = _predict(model.build(), batch).values()  # the core has already checked its shape
+    assert prediction.is_floating_point(), f"output is {prediction.dtype}, should be float32"
+    assert prediction.isfinite().all(), "output holds NaN or infinity"
 
 
 @pytest.mark.parametrize("clips", [1, 3])
 def test_output_has_the_shape_of_its_task(model: ModelUnderTest, clips: int) -> None:
     """Outputs have the shape that their task calls for, and are finite, for any number of clips."""
-    _assert_fits(model, model.batch(clips))
+    _assert_valid_output(model, model.batch(clips))
 
 
 @pytest.mark.parametrize("frames", ["one", "one more"])
 def test_takes_any_number_of_frames(model: ModelUnderTest, frames: str) -> None:
-    """A model takes clips of one frame, and of one more than its preset has, unless it says fixed_frames."""
+    """A model takes clips of one frame, and of one more than its preset has, unless it declares fixed_frames."""
     if model.spec.clip.fixed_frames:
         pytest.skip("fixed_frames is true")
-    _assert_fits(model, model.batch(1, frames=1 if frames == "one" else model.frames + 1))
+    _assert_valid_output(model, model.batch(1, frames=1 if frames == "one" else model.frames + 1))
 
 
 def test_takes_any_size_that_is_a_multiple(model: ModelUnderTest) -> None:
-    """Height and width may differ, and need to be multiples of clip.multiple only, unless it says fixed_size."""
+    """Height and width may differ, and need to be multiples of clip.multiple only, unless it declares fixed_size."""
     if model.spec.clip.fixed_size:
         pytest.skip("fixed_size is true")
     height, width = model.size
-    _assert_fits(model, model.batch(1, size=(height, width + model.spec.clip.multiple)))
+    _assert_valid_output(model, model.batch(1, size=(height, width + model.spec.clip.multiple)))
 
 
 def test_builds_on_the_meta_device(model: ModelUnderTest) -> None:
@@ -120,37 +127,47 @@ def test_initialisation_is_seeded(model: ModelUnderTest) -> None:
 
 def test_gradients_arrive(model: ModelUnderTest) -> None:
     """Gradients are finite, and reach all that is trained and not among the unused_parameters."""
-    network, batch = model.build().train(), model.batch()
-    parameters, patterns = dict(network.named_parameters()), model.spec.unused_parameters
-    declared = {name for name in parameters if any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)}
+    network = model.build().train()
+    batch = model.batch()
+    parameters = dict(network.named_parameters())
+    patterns = model.spec.unused_parameters
+    declared_unused = {name for name in parameters if any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)}
     trained: set[str] = set()
-    for step in (STEPS - 1, 0, STEPS // 2):  # stages, dropped paths and layers differ
-        find_methods(network).announce_step(step, STEPS)
+    for step in (
+        TOTAL_STEPS - 1,
+        0,
+        TOTAL_STEPS // 2,
+    ):  # training phases, dropped paths and layers differ between steps
+        find_methods(network).announce_step(step, TOTAL_STEPS)
         torch.manual_seed(step)
         trained |= {name for name, parameter in parameters.items() if parameter.requires_grad}
         outputs = [value for value in tree_leaves(network(batch)) if torch.is_tensor(value) and value.requires_grad]
-        assert outputs or step < STEPS - 1, "no output has a gradient at the end: leave out detach() and no_grad()"
+        assert outputs or step < TOTAL_STEPS - 1, (
+            "no output has a gradient at the end: leave out detach() and no_grad()"
+        )
         if outputs:
             torch.autograd.backward([(value * torch.rand_like(value)).sum() for value in outputs])
-        dead = sorted(name for name in trained - declared if parameters[name].grad is None)
-        if not dead:
+        without_gradient = sorted(name for name in trained - declared_unused if parameters[name].grad is None)
+        if not without_gradient:
             break
     else:
-        problem = f"no gradient reaches {few(dead)}: use them or name them unused_parameters"
+        problem = f"no gradient reaches {few(without_gradient)}: use them or name them unused_parameters"
         assert find_methods(network).has_stages, problem
-        warnings.warn(problem, stacklevel=1)  # they may belong to a stage that was not tried
-    bad = [name for name, weight in parameters.items() if weight.grad is not None and not weight.grad.isfinite().all()]
-    assert not bad, f"the gradient of {', '.join(bad[:5])} is not finite"
+        warnings.warn(problem, stacklevel=1)  # they may belong to a training phase that was not tried
+    non_finite = [
+        name for name, weight in parameters.items() if weight.grad is not None and not weight.grad.isfinite().all()
+    ]
+    assert not non_finite, f"the gradient of {', '.join(non_finite[:5])} is not finite"
 
 
 def test_frozen_parts_keep_their_mode(model: ModelUnderTest) -> None:
-    """A frozen part that was built in eval() gets a warning if training turns on its dropout or batch statistics."""
+    """Warn if training turns on dropout or batch statistics in a frozen module that was built in eval()."""
     network = create_model(model.provided.full_name, outputs=(model.output,), preset="tiny")
     frozen = {
         layer
-        for part in network.modules()
-        if {weight.requires_grad for weight in part.parameters()} == {False}
-        for layer in part.modules()
+        for module in network.modules()
+        if {weight.requires_grad for weight in module.parameters()} == {False}
+        for layer in module.modules()
         if not layer.training and _depends_on_mode(layer)
     }
     if not frozen:
@@ -158,7 +175,7 @@ def test_frozen_parts_keep_their_mode(model: ModelUnderTest) -> None:
     ran_in_training: dict[nn.Module, bool] = {}
     for layer in frozen:
         layer.register_forward_pre_hook(lambda called, _: ran_in_training.update({called: called.training}))
-    find_methods(network.train()).announce_step(0, STEPS)
+    find_methods(network.train()).announce_step(0, TOTAL_STEPS)
     network(model.batch())
     if switched := [name for name, layer in network.named_modules() if ran_in_training.get(layer)]:
         problem = f"training undoes the eval() of the frozen {few(switched)}: call eval() in every before_step"
@@ -179,7 +196,7 @@ def test_declared_parts_exist(model: ModelUnderTest) -> None:
     counts = []
     for choice in model.spec.trainable:  # one may be meant for another preset
         freeze(network, model.spec, choice)
-        counts.append(sum(each.requires_grad for each in network.parameters()))
+        counts.append(sum(parameter.requires_grad for parameter in network.parameters()))
     assert any(counts) or not counts, "no choice of trainable fits any parameter"
 
 
@@ -202,37 +219,41 @@ def test_streams_if_it_says_so(model: ModelUnderTest) -> None:
 
 def test_evaluation_is_deterministic(model: ModelUnderTest) -> None:
     """In evaluation mode the same clip gives the same output, bit for bit."""
-    network, batch = model.build(), model.batch()
+    network = model.build()
+    batch = model.batch()
     torch.manual_seed(1)
-    first = _answer(network, batch)
+    first = _predict(network, batch)
     torch.manual_seed(2)
-    _assert_equal(first, _answer(network, batch), "the same clip twice")
+    _assert_equal(first, _predict(network, batch), "the same clip twice")
 
 
 def test_clip_alone_equals_clip_in_a_batch(model: ModelUnderTest) -> None:
     """In evaluation mode a clip's output does not depend on what else is in the batch."""
-    network, batch = model.build(), model.batch(3)
-    together = _answer(network, batch)
+    network = model.build()
+    batch = model.batch(3)
+    batched_outputs = _predict(network, batch)
     for clip in range(3):
-        alone = _answer(network, pick(batch, [clip]))
-        _assert_close(alone, {n: v[clip : clip + 1] for n, v in together.items()}, f"clip {clip} alone and in a batch")
+        single_outputs = _predict(network, select_batch_clips(batch, [clip]))
+        expected = {name: value[clip : clip + 1] for name, value in batched_outputs.items()}
+        _assert_close(single_outputs, expected, f"clip {clip} alone and in a batch")
 
 
 def test_order_of_a_batch_does_not_matter(model: ModelUnderTest) -> None:
     """Clips in another order give the same outputs in that order."""
-    network, batch = model.build(), model.batch(3)
+    network = model.build()
+    batch = model.batch(3)
     order = [2, 0, 1]
-    expected = {name: value[order] for name, value in _answer(network, batch).items()}
-    _assert_close(_answer(network, pick(batch, order)), expected, "clips in another order")
+    expected = {name: value[order] for name, value in _predict(network, batch).items()}
+    _assert_close(_predict(network, select_batch_clips(batch, order)), expected, "clips in another order")
 
 
 def test_batch_is_left_alone(model: ModelUnderTest) -> None:
     """The model does not change what it is given: the loss needs it too."""
-    given = model.batch()
-    batch: Mapping[str, Any] = given
+    typed_batch = model.batch()
+    batch: Mapping[str, Any] = typed_batch
     before = {name: value.clone() for name, value in batch.items() if isinstance(value, Tensor)}
     keys = list(batch)
-    _answer(model.build(), given)
+    _predict(model.build(), typed_batch)
     assert list(batch) == keys, "the model added to the batch or took from it"
     for name, value in before.items():
         assert torch.equal(batch[name].nan_to_num(), value.nan_to_num()), f"the model changed {name} in place"
@@ -240,17 +261,18 @@ def test_batch_is_left_alone(model: ModelUnderTest) -> None:
 
 def test_model_file_is_exact(model: ModelUnderTest, tmp_path: Path) -> None:
     """A saved and loaded model has the same weights and the same outputs, bit for bit."""
-    network, batch = model.build(), model.batch()
+    network = model.build()
+    batch = model.batch()
     save_model(network, tmp_path / "model.safetensors")
     loaded = load_model(tmp_path / "model.safetensors")
     _assert_equal(network.state_dict(), loaded.state_dict(), "weights before and after")
-    _assert_equal(_answer(network, batch), _answer(loaded, batch), "outputs before and after")
+    _assert_equal(_predict(network, batch), _predict(loaded, batch), "outputs before and after")
 
 
 def test_padding_does_not_change_the_loss(model: ModelUnderTest) -> None:
     """Padding frames change neither counts nor sums of the recipe's loss."""
     frames = max(2, model.frames)
-    batch = all_labelled(model.batch(frames=frames, present=frames - 1))
+    batch = with_all_frames_labelled(model.batch(frames=frames, present=frames - 1))
     outputs = random_outputs(model.output, batch)
     loss = make_repeatable(_build_loss(model), outputs, batch, model.build())
     other = with_other_padding(batch)
@@ -263,7 +285,7 @@ def _rebuild(spec: ModelSpec, info: ModelInfo, batch: Batch) -> list[str]:
     return list(build_model(info).state_dict())
 
 
-def test_reaches_a_spawned_worker(model: ModelUnderTest, spawned: RunElsewhere) -> None:
+def test_reaches_a_spawned_worker(model: ModelUnderTest, spawned: RunInSubprocess) -> None:
     """Spec, configuration and samples can be sent to a spawned process, which builds the same model."""
     network = model.build()
     assert spawned(_rebuild, model.spec, describe(network), model.batch()) == list(network.state_dict())
@@ -272,36 +294,44 @@ def test_reaches_a_spawned_worker(model: ModelUnderTest, spawned: RunElsewhere) 
 def _assert_logits(output: OutputSpec, outputs: Mapping[str, Tensor]) -> None:
     value = outputs[output.name].detach()
     if not torch.equal(task_of(output).activate(value), value):  # logits, which become probabilities
-        between = bool(((value >= 0) & (value <= 1)).all())
-        assert not between, f"{output.name} lies between 0 and 1 everywhere: return logits, not probabilities"
+        is_in_unit_interval = bool(((value >= 0) & (value <= 1)).all())
+        assert not is_in_unit_interval, (
+            f"{output.name} lies between 0 and 1 everywhere: return logits, not probabilities"
+        )
 
 
 def test_overfits_two_clips(model: ModelUnderTest) -> None:
     """On two clips, 60 steps of Adam halve a supervised loss (to 60 % for instants); and outputs are logits."""
     loss = _build_loss(model)
-    network, batch = model.build().train(), model.batch(2)
+    network = model.build().train()
+    batch = model.batch(2)
     lr = float(get_preset_settings(model.spec, "tiny").get("optimizer.lr", OVERFIT_LR))
     optimizer = torch.optim.Adam(
         [*network.parameters(), *(loss.parameters() if isinstance(loss, nn.Module) else ())], lr
     )
-    values: list[float] = []
-    first: dict[str, float] = {}
-    share = 0.6 if model.output.task == "instants" else 0.5  # an instant's soft target keeps the loss above zero
+    losses: list[float] = []
+    initial_terms: dict[str, float] = {}
+    # The soft target of an instant keeps the loss above zero.
+    target_fraction = 0.6 if model.output.task == "instants" else 0.5
     for step in range(OVERFIT_STEPS + 1):
-        for part in (network, loss):
-            find_methods(part).announce_step(step, OVERFIT_STEPS + 1)
-        counts, outputs = loss.counts(batch), network(batch)
-        parts = {part: value / max(1, float(counts[part])) for part, value in loss(outputs, batch).items()}
-        if not step:
+        for component in (network, loss):
+            find_methods(component).announce_step(step, OVERFIT_STEPS + 1)
+        counts = loss.counts(batch)
+        outputs = network(batch)
+        terms = {name: value / max(1, float(counts[name])) for name, value in loss(outputs, batch).items()}
+        if step == 0:
             check_logits([model.output], outputs)
-            first = {part: value.item() for part, value in select_supervised(loss, parts, batch).items()}
-        values.append((value := torch.stack(list(parts.values())).sum()).item())
-        if any(first.get(part, 0) > 0 and parts[part] <= share * first[part] for part in parts):
+            initial_terms = {name: value.item() for name, value in select_supervised(loss, terms, batch).items()}
+        total_loss = torch.stack(list(terms.values())).sum()
+        losses.append(total_loss.item())
+        if any(
+            initial_terms.get(name, 0) > 0 and terms[name] <= target_fraction * initial_terms[name] for name in terms
+        ):
             _assert_logits(model.output, outputs)
             return
         optimizer.zero_grad()
-        torch.autograd.backward(value)
+        torch.autograd.backward(total_loss)
         optimizer.step()
-        for part in (network, loss):
-            find_methods(part).report_step(step + 1)
-    pytest.fail(f"the loss fell from {values[0]:.4f} to {min(values):.4f} only, with lr={lr} (the tiny preset's)")
+        for component in (network, loss):
+            find_methods(component).report_step(step + 1)
+    pytest.fail(f"the loss fell from {losses[0]:.4f} to {min(losses):.4f} only, with lr={lr} (the tiny preset's)")

@@ -1,4 +1,4 @@
-"""Promises of every plugin: it is light, legal, complete and described."""
+"""Conformance tests of every plugin: fast imports, valid names, resolvable references and filled-in cards."""
 
 import dataclasses
 import importlib
@@ -9,28 +9,36 @@ import pytest
 
 from medvid.settings.composition import compose
 from medvid.settings.plan import Plan
-from medvid.testing.subject import Subject, heavy_after_import, references, required_references, subject_of
+from medvid.testing.subject import (
+    PluginUnderTest,
+    get_plugin_under_test,
+    heavy_after_import,
+    iterate_references,
+    list_required_references,
+)
 from medvid_core.config.settings import PRESETS
 from medvid_core.plan import Choice
 from medvid_core.plugins import Provided, registry
 from medvid_core.specs import PLUGIN_API, CommandSpec, ModelSpec, TaskSpec, resolve
 
-_NAME = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
+_NAME_PATTERN = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Try every check on all that the distribution offers."""
-    subject = subject_of(metafunc)
-    everything = subject.provided
-    ids = [f"{kind}-{entry.spec.name}" for kind, entry in everything]
+    subject = get_plugin_under_test(metafunc)
+    components = subject.provided
+    ids = [f"{kind}-{entry.spec.name}" for kind, entry in components]
     if "subject" in metafunc.fixturenames:
         metafunc.parametrize("subject", [subject], ids=[subject.distribution])
     if "module_name" in metafunc.fixturenames:
         metafunc.parametrize("module_name", subject.modules)
     if "provided" in metafunc.fixturenames:
-        metafunc.parametrize("provided", [entry for _, entry in everything], ids=ids)
+        metafunc.parametrize("provided", [entry for _, entry in components], ids=ids)
     if "configured" in metafunc.fixturenames:
-        with_config = {id_: e for id_, (_, e) in zip(ids, everything, strict=True) if hasattr(e.spec, "config")}
+        with_config = {
+            test_id: entry for test_id, (_, entry) in zip(ids, components, strict=True) if hasattr(entry.spec, "config")
+        }
         metafunc.parametrize("configured", list(with_config.values()), ids=list(with_config))
     if "preset" in metafunc.fixturenames:
         pairs = [(entry, preset) for entry in subject.of_kind("model") for preset in PRESETS]
@@ -45,19 +53,19 @@ def test_import_is_light(module_name: str) -> None:
 
 
 def test_speaks_the_plugin_api(module_name: str) -> None:
-    """The plugin module says which plugin API it was written for, and this core speaks it."""
+    """The plugin module declares the plugin API that it was written for, and this core supports it."""
     api = getattr(importlib.import_module(module_name), "MEDVID_PLUGIN_API", None)
     assert api is not None, f"{module_name} has no MEDVID_PLUGIN_API"
     assert api[0] == PLUGIN_API[0], f"{module_name} is written for plugin API {api}, this core speaks {PLUGIN_API}"
     assert api <= PLUGIN_API, f"{module_name} is written for plugin API {api}, this core speaks {PLUGIN_API}"
 
 
-def test_loads_without_problems(subject: Subject) -> None:
+def test_loads_without_problems(subject: PluginUnderTest) -> None:
     """Every hook returns what it should."""
     assert not subject.problems, "\n".join(str(problem) for problem in subject.problems)
 
 
-def test_offers_something(subject: Subject) -> None:
+def test_offers_something(subject: PluginUnderTest) -> None:
     """The plugin offers a model, a data set, a loss, a metric or a preprocessor."""
     assert subject.provided, f"{subject.distribution} offers nothing"
 
@@ -69,7 +77,7 @@ def test_name_is_legal(provided: Provided) -> None:
         name = name.replace("_", "-")
     if isinstance(provided.spec, CommandSpec):  # may be two words
         name = name.replace(" ", "-", 1)
-    assert _NAME.fullmatch(name), f"{name!r} must be lower case: letters and digits, joined by '-'"
+    assert _NAME_PATTERN.fullmatch(name), f"{name!r} must be lower case: letters and digits, joined by '-'"
 
 
 def test_tasks_are_known(provided: Provided) -> None:
@@ -78,22 +86,24 @@ def test_tasks_are_known(provided: Provided) -> None:
     if tasks is None:
         pytest.skip("this kind of thing has no tasks")
     assert tasks, f"{provided.spec.name} names no task"
-    known = sorted(entry.spec.name for entry in registry().provided["task"])
-    assert set(tasks) <= set(known), f"{sorted(set(tasks) - set(known))} are no tasks; those are {', '.join(known)}"
+    known_tasks = sorted(entry.spec.name for entry in registry().provided["task"])
+    assert set(tasks) <= set(known_tasks), (
+        f"{sorted(set(tasks) - set(known_tasks))} are no tasks; those are {', '.join(known_tasks)}"
+    )
 
 
 def test_references_resolve(provided: Provided) -> None:
     """Every 'module:attribute' of the spec can be imported, and is callable."""
-    found = dict(references(provided.spec))
-    missing = [name for name in required_references(provided.spec) if name not in found]
+    reference_by_field = dict(iterate_references(provided.spec))
+    missing = [name for name in list_required_references(provided.spec) if name not in reference_by_field]
     assert not missing, f"{provided.spec.name} leaves {', '.join(missing)} empty"
-    for name, reference in found.items():
+    for name, reference in reference_by_field.items():
         assert callable(resolve(reference)), f"{name}: {reference} is not callable"
 
 
 def test_config_has_defaults(configured: Provided) -> None:
     """The configuration is a described dataclass whose every field has a default."""
-    config = resolve(dict(references(configured.spec))["config"])
+    config = resolve(dict(iterate_references(configured.spec))["config"])
     assert isinstance(config, type), f"{config} is not a class"
     assert dataclasses.is_dataclass(config), f"{config.__name__} is not a dataclass"
     assert config.__doc__, f"{config.__name__} has no docstring"
@@ -106,47 +116,57 @@ def test_config_has_defaults(configured: Provided) -> None:
 
 def test_config_is_torch_free(configured: Provided) -> None:
     """Importing the configuration (and what judges a folder by its file names) imports no torch."""
-    modules = _light_modules(configured)
+    modules = _list_torch_free_modules(configured)
     heavy = [name for name in heavy_after_import(modules) if name not in ("av", "cv2")]
     assert not heavy, f"importing {', '.join(modules)} imports {', '.join(heavy)}"
 
 
-def _light_modules(entry: Provided) -> tuple[str, ...]:
-    light = {name: text for name, text in references(entry.spec) if name in ("config", "can_read")}
-    return tuple(sorted({reference.partition(":")[0] for reference in light.values()}))
+def _list_torch_free_modules(entry: Provided) -> tuple[str, ...]:
+    torch_free_references = {
+        name: text for name, text in iterate_references(entry.spec) if name in ("config", "can_read")
+    }
+    return tuple(sorted({reference.partition(":")[0] for reference in torch_free_references.values()}))
 
 
 def test_card_is_filled(provided: Provided) -> None:
     """The card has a one-line summary; the card or the distribution names the licence of the code."""
-    card, about = provided.spec.card, importlib.metadata.metadata(provided.distribution)
+    card = provided.spec.card
+    metadata = importlib.metadata.metadata(provided.distribution)
     assert card.summary, f"the card of {provided.spec.name} has no summary"
-    terms = card.code_license or any(name in about for name in ("License-Expression", "License"))
-    assert terms, f"give {provided.distribution} a licence (license in pyproject.toml), or {provided.spec.name} one"
+    has_licence = card.code_license or any(name in metadata for name in ("License-Expression", "License"))
+    assert has_licence, (
+        f"give {provided.distribution} a licence (license in pyproject.toml), or {provided.spec.name} one"
+    )
 
 
 def test_preset_composes(model: Provided, preset: str) -> None:
     """The presets tiny, small and full make a valid configuration."""
     assert isinstance(model.spec, ModelSpec)
     composed = compose(registry(), model.full_name, overrides=[f"preset={preset}"])
-    multiple, size = model.spec.clip.multiple, composed.config.clip.size
+    multiple = model.spec.clip.multiple
+    size = composed.config.clip.size
     assert not any(side % multiple for side in size), f"clip.size={size} is not a multiple of {multiple}"
 
 
-def test_candidates_compose(subject: Subject) -> None:
-    """Each candidate has valid settings, weights, tasks, sizes and costs, and one needs no download."""
+def test_candidates_compose(subject: PluginUnderTest) -> None:
+    """Each candidate (a configuration that the planner may choose) is valid, and one of them needs no download."""
     tasks = {task.name for task in registry().specs(TaskSpec)}
     for model in subject.of_kind("model"):
         spec = model.spec
         assert isinstance(spec, ModelSpec)
-        listed = {weights.name: weights for weights in spec.card.weights}
-        for each in spec.candidates:
-            who = f"the candidate {each.summary!r} of {spec.name}"
-            assert each.weights in ("", *listed), f"{who} needs the weights {each.weights!r}: list them in the card"
-            assert set(each.tasks) <= tasks, f"{who} names an unknown task: {each.tasks}"
-            assert min(each.cost, each.frames) > 0, f"{who} needs a cost and a number of frames above 0"
-            for sides in (each.sides, each.patches):
-                assert list(sides) == sorted(sides), f"{who} must list {sides} in rising order"
-            plan = Plan((Choice(who, each.summary, {**each.settings, **each.if_still}),))
-            compose(subject.registry, model.full_name, weights=listed.get(each.weights), plan=plan)
+        weights_by_name = {weights.name: weights for weights in spec.card.weights}
+        for candidate in spec.candidates:
+            label = f"the candidate {candidate.summary!r} of {spec.name}"
+            assert candidate.weights in ("", *weights_by_name), (
+                f"{label} needs the weights {candidate.weights!r}: list them in the card"
+            )
+            assert set(candidate.tasks) <= tasks, f"{label} names an unknown task: {candidate.tasks}"
+            assert min(candidate.cost, candidate.frames) > 0, f"{label} needs a cost and a number of frames above 0"
+            for sides in (candidate.sides, candidate.patches):
+                assert list(sides) == sorted(sides), f"{label} must list {sides} in rising order"
+            plan = Plan((Choice(label, candidate.summary, {**candidate.settings, **candidate.if_still}),))
+            compose(subject.registry, model.full_name, weights=weights_by_name.get(candidate.weights), plan=plan)
         if spec.candidates and not spec.needs_weights:
-            assert not all(each.weights for each in spec.candidates), f"give {spec.name} a candidate without weights"
+            assert not all(candidate.weights for candidate in spec.candidates), (
+                f"give {spec.name} a candidate without weights"
+            )

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 
 from medvid.testing.conformance import loss as checks
-from medvid.testing.subject import references
+from medvid.testing.subject import iterate_references
 from medvid_core import LossSpec, OutputSpec
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("lesion",))
@@ -26,6 +26,6 @@ class Doubt:
 @pytest.mark.parametrize("is_declared", [True, False])
 def test_predictions_in_unlabelled_frames_may_count_if_that_is_declared(is_declared):
     spec = LossSpec(name="doubt", tasks=("segmentation",), build=f"{__name__}:Doubt", unlabelled=is_declared)
-    assert dict(references(spec)).keys() == {"config", "build"}
+    assert dict(iterate_references(spec)).keys() == {"config", "build"}
     with nullcontext() if is_declared else pytest.raises(AssertionError, match="sums with other masks"):
         checks.test_frames_without_annotation_do_not_count(checks.LossUnderTest(spec, MASK))
