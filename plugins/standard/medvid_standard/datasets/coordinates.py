@@ -1,4 +1,4 @@
-"""Whether x and y that somebody gave are pixels of a picture. A size is its height and width."""
+"""Plausibility checks for annotated (x, y) pixel coordinates. An image size is (height, width)."""
 
 from collections.abc import Collection
 
@@ -8,30 +8,35 @@ Size = tuple[float, float]
 
 
 def is_inside(point: Point, size: Size, margin: float = 0.0) -> bool:
-    """Whether a point lies in the picture, widened by a share of its sides and by a pixel: some count from corners."""
+    """Return whether a point lies in the image, extended by ``margin`` (a fraction of each side).
+
+    One more pixel is tolerated, because some tools measure from pixel corners and others from pixel centres.
+    """
     return all(
         -1 - margin * side <= value <= side * (1 + margin) for value, side in zip(point, size[::-1], strict=True)
     )
 
 
 def is_fraction(point: Point) -> bool:
-    """Whether a point lies within the first pixel, as fractions of width and height do."""
+    """Return whether a point looks like normalised coordinates, that is, fractions of width and height."""
     return all(0 <= value <= 1 for value in point) and any(0 < value < 1 for value in point)
 
 
-def may_be_percent(points: Collection[Point], size: Size, alone: bool = True) -> bool:
-    """Whether all points stay below 100 in a picture that is much larger.
+def may_be_percent(points: Collection[Point], size: Size, is_only_video: bool = True) -> bool:
+    """Return whether coordinates look like percentages: all are at most 100, in a much larger image.
 
     Args:
-        points: those of one video.
-        size: of its picture.
-        alone: false if the points of all other videos stay below 100 too, which is stronger evidence.
+        points: the points of one video.
+        size: the size of its frames.
+        is_only_video: whether only this video is suspicious. If all videos are, the evidence is stronger, and a
+            smaller image suffices.
     """
-    return bool(points) and min(size) >= (300 if alone else 200) and max(map(max, points)) <= 100
+    min_side = 300 if is_only_video else 200
+    return bool(points) and min(size) >= min_side and max(map(max, points)) <= 100
 
 
 def why_outside(points: Collection[Point], size: Size) -> str:
-    """Return the likely cause that some of these points lie outside the picture, as a sentence."""
+    """Return a sentence with the likely reason why some of these points lie outside the image."""
     if all(is_inside((y, x), size) for x, y in points):
         return (
             "All would fit with x and y swapped: x runs right and y down, in the video as a player shows it, if turned."

@@ -1,4 +1,7 @@
-"""Make a case of each recording in a folder of frames, with its own masks and labels, and the folder's patient."""
+"""Divide a folder of frames that contains several recordings into one case per recording.
+
+Each new case keeps the masks and labels of its frames, and the patient of the folder.
+"""
 
 import itertools
 import re
@@ -11,22 +14,25 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.readers import THINNED, image_size, read_masks
 from medvid_core.remarks import Remark
-from medvid_standard.datasets.frame_order import RESTART, with_order_notes
+from medvid_standard.datasets.frame_order import RESTART_WARNING, add_order_warnings
 from medvid_standard.datasets.recordings import find_recordings
 from medvid_standard.formats import class_masks
 
 _READER = f"{__name__}:read_selected_masks"
-_DIVIDED = Remark(
+_DIVIDED_NOTE = Remark(
     "note", "the names of the frame files show several recordings in one folder: each is a video of that patient"
 )
 _SEPARATOR = re.compile(r"[-_. ]+")
 
 
 def check_frame_names(case: Case) -> Case:
-    """Return `with_order_notes` for a folder of one recording. One of several only gets a note until it is divided."""
-    if len(_find_frames(case)) < 2:
-        return with_order_notes(case)
-    return replace(case, notes=tuple(dict.fromkeys((*case.notes, RESTART))))
+    """Return the case with warnings about the names of its frame files, see `add_order_warnings`.
+
+    A folder with several recordings is not checked until it is divided, and only gets the warning `RESTART_WARNING`.
+    """
+    if len(_group_frames_by_recording(case)) < 2:
+        return add_order_warnings(case)
+    return replace(case, notes=tuple(dict.fromkeys((*case.notes, RESTART_WARNING))))
 
 
 def divide_case(case: Case) -> list[Case]:
@@ -35,15 +41,17 @@ def divide_case(case: Case) -> list[Case]:
     Raises:
         DataError: see `order_notes`.
     """
-    recordings = _find_frames(case)
+    recordings = _group_frames_by_recording(case)
     if len(recordings) < 2:
-        return [with_order_notes(case)]
-    labels = _shorten(list(recordings))
+        return [add_order_warnings(case)]
+    labels = _strip_common_words(list(recordings))
     if is_pseudonym(case.case_id):  # the names of its files may identify the patient
         labels = [f"recording-{number}" for number in range(1, len(labels) + 1)]
-    case = replace(case, notes=(*(note for note in case.notes if note != RESTART), _DIVIDED))
-    parts = zip(labels, recordings.values(), strict=True)
-    return [with_order_notes(_select(case, f"{case.case_id}/{label}", frames)) for label, frames in parts]
+    case = replace(case, notes=(*(note for note in case.notes if note != RESTART_WARNING), _DIVIDED_NOTE))
+    return [
+        add_order_warnings(_select_frames(case, f"{case.case_id}/{label}", frames))
+        for label, frames in zip(labels, recordings.values(), strict=True)
+    ]
 
 
 def find_undivided_id(case_id: str, undivided_ids: Container[str]) -> str:
@@ -51,32 +59,35 @@ def find_undivided_id(case_id: str, undivided_ids: Container[str]) -> str:
     return case_id if case_id in undivided_ids else case_id.rpartition("/")[0]
 
 
-def _find_frames(case: Case) -> dict[str, list[int]]:
-    """Return the frame numbers of each recording; nothing unless each frame is an image file."""
+def _group_frames_by_recording(case: Case) -> dict[str, list[int]]:
+    """Return the frame indices of each recording; empty unless each frame is an image file."""
     video = case.streams.get("video")
     if video is None or video.reader != "frames" or case.clips or case.history:
         return {}
     paths = list(map(Path, video.paths))
     frame_of = {path: frame for frame, path in enumerate(paths)}
-    return {name: [frame_of[path] for path in own] for name, own in find_recordings(paths).items()}
+    return {
+        name: [frame_of[path] for path in recording_paths] for name, recording_paths in find_recordings(paths).items()
+    }
 
 
-def _shorten(names: Sequence[str]) -> list[str]:
+def _strip_common_words(names: Sequence[str]) -> list[str]:
     """Return names without the words with which all of them begin and end."""
-    words = [_SEPARATOR.split(name) for name in names]
-    start = _count_shared(words)
-    end = _count_shared([own[start:][::-1] for own in words])
-    short = ["_".join(own[start : len(own) - end]) for own in words]
-    return short if all(short) and len(set(short)) == len(short) else list(names)
+    split_names = [_SEPARATOR.split(name) for name in names]
+    prefix_length = _count_common_prefix(split_names)
+    suffix_length = _count_common_prefix([words[prefix_length:][::-1] for words in split_names])
+    short_names = ["_".join(words[prefix_length : len(words) - suffix_length]) for words in split_names]
+    are_distinct = all(short_names) and len(set(short_names)) == len(short_names)
+    return short_names if are_distinct else list(names)
 
 
-def _count_shared(rows: Sequence[Sequence[str]]) -> int:
+def _count_common_prefix(rows: Sequence[Sequence[str]]) -> int:
     """Return the number of words with which all rows begin."""
     return len(list(itertools.takewhile(lambda column: len(set(column)) == 1, zip(*rows, strict=False))))
 
 
-def _select(case: Case, case_id: str, frames: Sequence[int]) -> Case:
-    """Return the case that consists of some frames."""
+def _select_frames(case: Case, case_id: str, frames: Sequence[int]) -> Case:
+    """Return a new case with only these frames. Frame indices and times are renumbered from 0."""
     index_of = {frame: index for index, frame in enumerate(frames)}
     labelled = tuple(index_of[frame] for frame in case.labelled or () if frame in index_of)
     points = {
@@ -97,12 +108,15 @@ def _select(case: Case, case_id: str, frames: Sequence[int]) -> Case:
 
 
 def _select_stream(case: Case, name: str, frames: Sequence[int]) -> Source:
+    """Return one of the case's streams, restricted to these frames."""
     source = case.streams[name]
     if name == "fan" or not source.reader:  # the same for all frames
         return source
     if source.reader in ("frames", class_masks.READER):
-        count = 1 if source.reader == "frames" else len(source.values)
-        paths = (path for frame in frames for path in source.paths[frame * count : (frame + 1) * count])
+        files_per_frame = 1 if source.reader == "frames" else len(source.values)
+        paths = (
+            path for frame in frames for path in source.paths[frame * files_per_frame : (frame + 1) * files_per_frame]
+        )
         return replace(source, paths=tuple(paths))
     if name != "mask":
         return replace(source, reader=THINNED, options=(source, tuple(frames)))
@@ -112,6 +126,6 @@ def _select_stream(case: Case, name: str, frames: Sequence[int]) -> Source:
 
 
 def read_selected_masks(source: Source, frames: Sequence[int]) -> Array:
-    """Read the class indices of one recording, uint8 [T,H,W], from the masks of its folder. DataError: as there."""
-    whole, selected, size = source.options
-    return read_masks(replace(whole, paths=source.paths), [selected[frame] for frame in frames], size)
+    """Read the class indices of one recording, uint8 [T,H,W], from the masks of its folder. See `read_masks`."""
+    folder_source, selected, size = source.options
+    return read_masks(replace(folder_source, paths=source.paths), [selected[frame] for frame in frames], size)

@@ -1,4 +1,4 @@
-"""What folder adapters share: natural order, listing, and pairing masks with frames."""
+"""Helpers for layouts that read folders: sorted listings, and the matching of mask files to frame files."""
 
 import re
 from collections import Counter
@@ -13,27 +13,33 @@ from medvid.system.file_names import natural_key as natural_key
 from medvid_core.errors import DataError, few
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import DatasetSpec, resolve
-from medvid_standard.datasets.frame_order import in_frame_order
+from medvid_standard.datasets.frame_order import sort_frame_paths
 
-_FRAME = re.compile(r"(?<![a-z])(?:frames?|frm)[-_ =]?([0-9]+)(?!\.?[0-9])", re.IGNORECASE)
+_FRAME_NUMBER = re.compile(r"(?<![a-z])(?:frames?|frm)[-_ =]?([0-9]+)(?!\.?[0-9])", re.IGNORECASE)
 _NUMBER = re.compile(r"[-+]?[0-9]+([.,][0-9]+)?")
 
 
 def is_result(folder: Path) -> bool:
-    """Whether medvid wrote a folder as a run, a prediction or an evaluation: its videos and masks are no data."""
+    """Return whether a folder is medvid's output (a run, a prediction or an evaluation), and so is not input data."""
     return any((folder / name).is_file() for name in StoredRun.MARKS)
 
 
-def fits_another(root: Path, asking: Callable[[Path], bool], layouts: Iterable[DatasetSpec]) -> bool:
-    """Whether a layout other than the one that is asking reads a folder. General ones search it, so they come last."""
+def fits_another_layout(root: Path, excluded_check: Callable[[Path], bool], layouts: Iterable[DatasetSpec]) -> bool:
+    """Return whether any layout can read a folder, apart from the one whose ``can_read`` is ``excluded_check``.
+
+    Generic layouts search the whole folder, which is slow, so they are tried last.
+    """
     ordered = sorted(layouts, key=lambda spec: spec.generic or spec.fallback)
     checks = (resolve(spec.can_read) for spec in ordered if spec.can_read)
-    return any(check(root) for check in checks if check is not asking)
+    return any(check(root) for check in checks if check is not excluded_check)
 
 
 def list_files(folder: Path, suffixes: Sequence[str]) -> list[Path]:
-    """List the files with one of these endings in natural or `frame_order`; hidden files and fan masks are left out."""
-    found = [
+    """List the files with one of these suffixes, without hidden files and fan masks.
+
+    Images are sorted by `frame_order`, and other files in natural order.
+    """
+    files = [
         path
         for path in folder.iterdir()
         if path.suffix.lower() in suffixes
@@ -41,34 +47,38 @@ def list_files(folder: Path, suffixes: Sequence[str]) -> list[Path]:
         and not is_fan_mask(path)
         and path.is_file()
     ]
-    found.sort(key=lambda path: natural_key(path.name))
-    return in_frame_order(found) if set(suffixes) <= set(SUFFIXES) else found
+    files.sort(key=lambda path: natural_key(path.name))
+    return sort_frame_paths(files) if set(suffixes) <= set(SUFFIXES) else files
 
 
 def is_fan_mask(path: Path) -> bool:
-    """Whether a file is named like a fan mask, ``fan.png`` or ``clip_fan.png`` (see `medvid.media.fan`)."""
+    """Return whether a file is named like the mask of an ultrasound fan: ``fan.png`` or ``clip_fan.png``."""
     return (path.stem == "fan" or path.stem.endswith("_fan")) and path.suffix.lower() in SUFFIXES
 
 
 def class_order(names: Iterable[str]) -> tuple[str, ...]:
-    """Return the names of classes in order: numbers by value, as grades rise, all others in natural order."""
-    found = sorted(names, key=natural_key)
-    if all(map(_NUMBER.fullmatch, found)):
-        found.sort(key=lambda name: float(name.replace(",", ".")))
-    return tuple(found)
+    """Sort class names: by value if all are numbers, such as grades, and otherwise in natural order."""
+    classes = sorted(names, key=natural_key)
+    if all(map(_NUMBER.fullmatch, classes)):
+        classes.sort(key=lambda name: float(name.replace(",", ".")))
+    return tuple(classes)
 
 
 def order_for_model(names: Iterable[str]) -> tuple[str, ...]:
-    """Return the classes of new data in the model's order if it knows them all, and any others in `class_order`."""
-    new, found = NewData.get_current(), class_order(names)
-    known = (output.classes for output in (new.outputs if new else ()) if {*found} <= {*output.classes})
-    return tuple(sorted(found, key=next(known, found).index)) if new else found
+    """Sort the classes of new data in the trained model's order if it has them all, and otherwise by `class_order`."""
+    new_data = NewData.get_current()
+    classes = class_order(names)
+    if new_data:
+        for output in new_data.outputs:
+            if set(classes) <= set(output.classes):
+                return tuple(sorted(classes, key=output.classes.index))
+    return classes
 
 
 def list_folders(folder: Path) -> list[Path]:
-    """List the subfolders in natural order; hidden ones, and those that a Mac adds to archives, are left out."""
-    found = [path for path in folder.iterdir() if path.is_dir() and not path.name.startswith((".", "__MACOSX"))]
-    return sorted(found, key=lambda path: natural_key(path.name))
+    """List the subfolders in natural order, without hidden ones and those that macOS adds to archives."""
+    folders = [path for path in folder.iterdir() if path.is_dir() and not path.name.startswith((".", "__MACOSX"))]
+    return sorted(folders, key=lambda path: natural_key(path.name))
 
 
 def require_folder(root: Path | None, layout: str) -> Path:
@@ -76,7 +86,7 @@ def require_folder(root: Path | None, layout: str) -> Path:
 
     Args:
         root: the folder named by the user.
-        layout: the expected content, for the error text.
+        layout: the expected content, for the error message.
 
     Raises:
         DataError: if none was named, it does not exist, or it is empty.
@@ -84,15 +94,15 @@ def require_folder(root: Path | None, layout: str) -> Path:
     if root is None:
         raise DataError(f"No folder was given. Name one with --data PATH; it must hold {layout}.")
     if not root.is_dir():
-        what = "is a file" if root.exists() else "does not exist"
-        raise DataError(f"The folder {root} {what}. Name with --data a folder that holds {layout}.")
+        problem = "is a file" if root.exists() else "does not exist"
+        raise DataError(f"The folder {root} {problem}. Name with --data a folder that holds {layout}.")
     if not any(root.iterdir()):
         raise DataError(f"The folder {root} is empty. Put the data there: it must hold {layout}.")
     return root
 
 
-def refuse_folder(root: Path | None, name: str) -> None:
-    """Refuse a folder for a data set that is drawn, not read.
+def reject_folder(root: Path | None, name: str) -> None:
+    """Raise if a folder is given for a synthetic data set, which reads no files.
 
     Raises:
         DataError: a folder was named.
@@ -102,12 +112,14 @@ def refuse_folder(root: Path | None, name: str) -> None:
 
 
 def make_sparse_error(fault: str) -> SettingNeededError:
-    """Return the error for frames without a mask, given a text that ends with what else the user can do."""
+    """Return the error for frames without a mask. ``fault`` ends with advice, to which one more option is appended."""
     setting = "dataset.mask_sparse"
     return SettingNeededError(f"{fault}, or set {setting}=true if only some frames are annotated.", setting)
 
 
-def pair(frames: Sequence[Path], masks: Sequence[Path], where: str, *, sparse: bool) -> tuple[str, ...]:
+def pair_masks_with_frames(
+    frames: Sequence[Path], masks: Sequence[Path], location: str, *, sparse: bool
+) -> tuple[str, ...]:
     """Find the mask of each frame: by file stem or, if no stem matches, by the last number that distinguishes them.
 
     If one of the two counts from 0 and the other from 1, equally many masks and frames are matched in order.
@@ -115,7 +127,7 @@ def pair(frames: Sequence[Path], masks: Sequence[Path], where: str, *, sparse: b
     Args:
         frames: the frame files.
         masks: the mask files.
-        where: the case, for the error text.
+        location: the case, for the error message.
         sparse: whether a frame may lack a mask.
 
     Returns:
@@ -124,101 +136,117 @@ def pair(frames: Sequence[Path], masks: Sequence[Path], where: str, *, sparse: b
     Raises:
         DataError: if a mask matches no frame, or a frame lacks one although ``sparse`` is off.
     """
-    by_key = _by_stem(frames), _by_stem(masks)
-    if not by_key[0].keys() & by_key[1].keys():
-        numbers = _by_number(frames, masks), _by_number(masks, frames)
-        by_key = numbers if numbers[0].keys() & numbers[1].keys() else by_key
-    if not by_key[0].keys() & by_key[1].keys():  # in a folder of several recordings, no single number tells them apart
-        numbers = _by_all_numbers(frames), _by_all_numbers(masks)
-        by_key = numbers if numbers[0].keys() & numbers[1].keys() else by_key
-    frame_of, mask_of = by_key
-    stray = [path for key, path in mask_of.items() if key not in frame_of]
-    shift = _shift(frames, masks) if stray else 0
-    if shift and len(masks) == len(frames):
-        number_of = {str(int(number) + shift): path for number, path in _by_number(masks, frames).items()}
-        return tuple(str(number_of[number]) for number in _by_number(frames, masks))
-    if stray and len(called := called_frame(masks)) > len(set(called)):
-        twice = Counter(called).most_common(1)[0][0]
-        raise DataError(f"{where}: the frame numbers of the masks repeat: frame {twice} has several. Merge them.")
-    if stray:
-        remedy = f"number the masks from {1 if shift > 0 else 0}, as the frames are" if shift else "remove these masks"
+    frame_of = _index_by_stem(frames)
+    mask_of = _index_by_stem(masks)
+    if not frame_of.keys() & mask_of.keys():
+        numbered_frames = _index_by_number(frames, masks)
+        numbered_masks = _index_by_number(masks, frames)
+        if not numbered_frames.keys() & numbered_masks.keys():
+            # In a folder of several recordings, no single number identifies a file.
+            numbered_frames = _index_by_all_numbers(frames)
+            numbered_masks = _index_by_all_numbers(masks)
+        if numbered_frames.keys() & numbered_masks.keys():
+            frame_of = numbered_frames
+            mask_of = numbered_masks
+    unmatched = [path for key, path in mask_of.items() if key not in frame_of]
+    offset = _find_numbering_offset(frames, masks) if unmatched else 0
+    if offset and len(masks) == len(frames):
+        number_of = {str(int(number) + offset): path for number, path in _index_by_number(masks, frames).items()}
+        return tuple(str(number_of[number]) for number in _index_by_number(frames, masks))
+    if unmatched and len(mask_numbers := parse_frame_numbers(masks)) > len(set(mask_numbers)):
+        repeated = Counter(mask_numbers).most_common(1)[0][0]
+        raise DataError(f"{location}: the frame numbers of the masks repeat: frame {repeated} has several. Merge them.")
+    if unmatched:
+        remedy = (
+            f"number the masks from {1 if offset > 0 else 0}, as the frames are" if offset else "remove these masks"
+        )
         raise DataError(
-            f"{where}: {len(stray)} of {len(masks)} masks match none of the {len(frames)} frames, first "
-            f"{few([path.name for path in stray], 3)}. Give mask and frame files the same names (except the ending), "
-            f"or {remedy}."
+            f"{location}: {len(unmatched)} of {len(masks)} masks match none of the {len(frames)} frames, first "
+            f"{few([path.name for path in unmatched], 3)}. Give mask and frame files the same names (except the "
+            f"ending), or {remedy}."
         )
     paired = tuple(str(mask_of[key]) if key in mask_of else "" for key in frame_of)
     if not sparse and "" in paired:
         raise make_sparse_error(
-            f"{where}: {paired.count('')} of {len(frames)} frames have no mask, first "
+            f"{location}: {paired.count('')} of {len(frames)} frames have no mask, first "
             f"{frames[paired.index('')].name}. Add the masks, or remove the frames"
         )
     return paired
 
 
 def pair_with_folder(frames: Sequence[Path], masks: Path, *, sparse: bool = True) -> tuple[str, ...]:
-    """Return `pair` for the masks in a folder, which need not exist."""
-    return pair(frames, list_files(masks, SUFFIXES) if masks.is_dir() else [], str(masks), sparse=sparse)
+    """Return the mask of each frame (see `pair_masks_with_frames`) from a folder of masks, which need not exist."""
+    return pair_masks_with_frames(
+        frames, list_files(masks, SUFFIXES) if masks.is_dir() else [], str(masks), sparse=sparse
+    )
 
 
-def _by_stem(paths: Sequence[Path]) -> dict[str, Path]:
+def _index_by_stem(paths: Sequence[Path]) -> dict[str, Path]:
     """Map names without the ending to files.
 
     Raises:
         DataError: if two files differ only in their ending.
     """
-    found: dict[str, Path] = {}
+    path_by_stem: dict[str, Path] = {}
     for path in paths:
-        if path.stem in found:
-            raise DataError(f"{found[path.stem]} and {path.name} differ only in their ending. Remove one of them.")
-        found[path.stem] = path
-    return found
+        if path.stem in path_by_stem:
+            raise DataError(
+                f"{path_by_stem[path.stem]} and {path.name} differ only in their ending. Remove one of them."
+            )
+        path_by_stem[path.stem] = path
+    return path_by_stem
 
 
-def _by_number(paths: Sequence[Path], others: Sequence[Path]) -> dict[str, Path]:
+def _index_by_number(paths: Sequence[Path], others: Sequence[Path]) -> dict[str, Path]:
     """Map the last number that distinguishes file names to files; empty if none does.
 
-    A number after the word frame comes first. For a single file, the number at the position that distinguishes the
-    ``others`` is used.
+    A number that follows the word "frame" is preferred. A single file cannot be compared with its like, so the position
+    of the number that distinguishes the ``others`` is used.
     """
-    called = called_frame(paths)
-    if len(set(called)) > 1 or (called and len(others) > len(called) and len(set(called_frame(others))) != 1):
-        return dict(zip(map(str, called), paths, strict=True)) if len(set(called)) == len(paths) else {}
+    frame_numbers = parse_frame_numbers(paths)
+    are_distinguishing = len(set(frame_numbers)) > 1
+    is_sparse_subset = 0 < len(frame_numbers) < len(others) and len(set(parse_frame_numbers(others))) != 1
+    if are_distinguishing or is_sparse_subset:
+        return dict(zip(map(str, frame_numbers), paths, strict=True)) if len(set(frame_numbers)) == len(paths) else {}
     rows = [DIGITS.findall(path.stem) for path in paths]
-    places = _telling(rows)
-    if len(rows) == 1 < len(rows[0]) and len(others) > 1:
-        beside = [DIGITS.findall(path.stem) for path in others]
-        places = _telling(beside) if len(beside[0]) == len(rows[0]) else []
-    return {str(int(row[places[0]])): path for row, path in zip(rows, paths, strict=True)} if places else {}
+    positions = _find_distinguishing_positions(rows)
+    if len(rows) == 1 and len(rows[0]) > 1 and len(others) > 1:
+        other_rows = [DIGITS.findall(path.stem) for path in others]
+        positions = _find_distinguishing_positions(other_rows) if len(other_rows[0]) == len(rows[0]) else []
+    return {str(int(row[positions[0]])): path for row, path in zip(rows, paths, strict=True)} if positions else {}
 
 
-def _by_all_numbers(paths: Sequence[Path]) -> dict[str, Path]:
+def _index_by_all_numbers(paths: Sequence[Path]) -> dict[str, Path]:
     """Map all the numbers of each name to its file; empty unless they distinguish the files."""
     by_numbers = {" ".join(str(int(digits)) for digits in DIGITS.findall(path.stem)): path for path in paths}
     return by_numbers if len(by_numbers) == len(paths) and "" not in by_numbers else {}
 
 
-def called_frame(paths: Sequence[Path]) -> list[int]:
-    """Return the number that follows the word frame in each name; empty unless all have exactly one."""
-    found = [_FRAME.findall(path.stem) for path in paths]
-    return [int(each[0]) for each in found] if all(len(each) == 1 for each in found) else []
+def parse_frame_numbers(paths: Sequence[Path]) -> list[int]:
+    """Return the number that follows the word "frame" in each file name; empty unless all have exactly one."""
+    matches = [_FRAME_NUMBER.findall(path.stem) for path in paths]
+    if any(len(numbers) != 1 for numbers in matches):
+        return []
+    return [int(numbers[0]) for numbers in matches]
 
 
-def _telling(rows: Sequence[Sequence[str]]) -> list[int]:
-    """Positions, counted from the end, at which the numbers of all names differ."""
-    shared = min(map(len, rows), default=0)
-    return [place for place in range(-1, -1 - shared, -1) if len({int(row[place]) for row in rows}) == len(rows)]
+def _find_distinguishing_positions(rows: Sequence[Sequence[str]]) -> list[int]:
+    """Return the negative indices, last first, at which every row of numbers has a different value."""
+    min_length = min(map(len, rows), default=0)
+    positions = range(-1, -1 - min_length, -1)
+    return [position for position in positions if len({int(row[position]) for row in rows}) == len(rows)]
 
 
-def _shift(frames: Sequence[Path], masks: Sequence[Path]) -> int:
-    """Offset to add to mask numbers if masks count from 0 and frames from 1, or vice versa; else 0."""
-    ours, theirs = (set(map(int, _by_number(*both))) for both in ((frames, masks), (masks, frames)))
-    if not ours or not theirs or {min(ours), min(theirs)} != {0, 1}:
+def _find_numbering_offset(frames: Sequence[Path], masks: Sequence[Path]) -> int:
+    """Return the offset to add to mask numbers if masks count from 0 and frames from 1, or vice versa; else 0."""
+    frame_numbers = set(map(int, _index_by_number(frames, masks)))
+    mask_numbers = set(map(int, _index_by_number(masks, frames)))
+    if not frame_numbers or not mask_numbers or {min(frame_numbers), min(mask_numbers)} != {0, 1}:
         return 0
-    shift = min(ours) - min(theirs)
-    return shift if {number + shift for number in theirs} <= ours else 0
+    offset = min(frame_numbers) - min(mask_numbers)
+    return offset if {number + offset for number in mask_numbers} <= frame_numbers else 0
 
 
-def labelled_frames(masks: Sequence[str]) -> tuple[int, ...] | None:
-    """Numbers of the frames that have a mask file; None for all."""
-    return None if all(masks) else tuple(number for number, path in enumerate(masks) if path)
+def find_labelled_frames(masks: Sequence[str]) -> tuple[int, ...] | None:
+    """Return the indices of the frames that have a mask file, or None if all have one."""
+    return None if all(masks) else tuple(index for index, path in enumerate(masks) if path)

@@ -1,7 +1,8 @@
-"""The order of frames that are stored one file each, by what their names say; and what those names leave in doubt.
+"""Sort the image files of a video by their names, and warn if the order is ambiguous.
 
-Names are read together, because one alone is ambiguous: ``1.10`` follows ``1.9`` if frames are counted and precedes it
-if these are seconds, and the hyphen in ``t-3`` is a minus only beside ``t3``.
+All names of a folder are parsed together, because one alone is ambiguous: ``1.10`` follows ``1.9`` if these are
+counters and precedes it if they are seconds, and the hyphen in ``t-3`` is a minus sign only if ``t3`` exists too.
+"Natural order" sorts runs of digits by value, so that ``frame2`` precedes ``frame10``.
 """
 
 import itertools
@@ -9,7 +10,7 @@ import os
 import re
 import statistics
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
@@ -18,80 +19,96 @@ from typing import Any, NamedTuple
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 
-_WHOLE = re.compile(r"(-?)([0-9]+)")
+_INTEGER = re.compile(r"(-?)([0-9]+)")
 _DECIMAL = re.compile(r"(-?)((?<![0-9][.,])[0-9]+[.,][0-9]+(?:e-[0-9]{2})?(?![.,]?[0-9])|[0-9]e-0[0-9]\b|[0-9]+)")
 _FRACTION = re.compile(r"(?<![0-9][.,])(?<![0-9])[0-9]+[.,]([0-9]+)(?![.,]?[0-9])")
 CLOCK = re.compile(
     r"(?<![0-9])([012]?[0-9])([-_.:])([0-5][0-9])\2([0-5][0-9](?:\.[0-9]+)?)(?:\s?([ap])m\b)?(?=[^0-9]*$)"
 )
-_COPY = re.compile(r"(?:[-_ ]+(?:copy|kopie|copie|copia)(?: [0-9]+)?)?(?: ?\([0-9]+\))?$")
-_UNITS = ("h", "m", "min", "s")
+_COPY_SUFFIX = re.compile(r"(?:[-_ ]+(?:copy|kopie|copie|copia)(?: [0-9]+)?)?(?: ?\([0-9]+\))?$")
+_TIME_UNITS = ("h", "m", "min", "s")
 
-_GAPS = "the numbers of its frame files have gaps: frames are counted without the missing ones, as if evenly spaced"
-_DOUBT = "the names of its frame files can be put in more than one order: number the files 1, 2, 3 … to be sure"
-RESTART = "the numbers of its frame files start again, as if of several sequences: these are read one after the other"
+_GAPS_WARNING = (
+    "the numbers of its frame files have gaps: frames are counted without the missing ones, as if evenly spaced"
+)
+_AMBIGUOUS_ORDER_WARNING = (
+    "the names of its frame files can be put in more than one order: number the files 1, 2, 3 … to be sure"
+)
+RESTART_WARNING = (
+    "the numbers of its frame files start again, as if of several sequences: these are read one after the other"
+)
 
 
-class _Name(NamedTuple):
+class _ParsedName(NamedTuple):
     """The numbers in a name, and the texts before, between and after them."""
 
     texts: tuple[str, ...]
     numbers: tuple[Decimal, ...]
 
-    def key(self) -> list[tuple[int, Any]]:
-        """Sorts numbers by value and before letters."""
-        parts = [part for pair in itertools.zip_longest(self.texts, self.numbers, fillvalue="") for part in pair]
-        return [(isinstance(part, str), part) for part in parts if part != ""]
+    def get_sort_key(self) -> list[tuple[int, Any]]:
+        """Return a key that sorts numbers by value and before letters."""
+        tokens = [token for pair in itertools.zip_longest(self.texts, self.numbers, fillvalue="") for token in pair]
+        return [(isinstance(token, str), token) for token in tokens if token != ""]
 
 
 def frame_order(names: Sequence[str]) -> list[str]:
-    """Sort the names of frame files, given in natural order. That order stays unless their numbers say otherwise."""
-    stems = [_stem(name) for name in names]
+    """Sort frame file names, given in natural order. Only decimals, negative numbers, times and copies change it."""
+    stems = [_get_lower_stem(name) for name in names]
     if not any(mark in stem for stem in stems for mark in ".,-:(") and not (stems and CLOCK.search(stems[0])):
         return list(names)
-    read, _, natural = _read(stems)
-    if natural:
+    parsed_names, _, is_natural_order = _parse_names(stems)
+    if is_natural_order:
         return list(names)
-    return [name for _, name in sorted(zip(read, names, strict=True), key=lambda pair: pair[0].key())]
+    return [name for _, name in sorted(zip(parsed_names, names, strict=True), key=lambda pair: pair[0].get_sort_key())]
 
 
-def in_frame_order(paths: Sequence[Path]) -> list[Path]:
-    """Sort the files of one folder, given in natural order; see `frame_order`. Those of several folders stay as is."""
+def sort_frame_paths(paths: Sequence[Path]) -> list[Path]:
+    """Sort the files of one folder by `frame_order`. Files from several folders are returned unchanged."""
     by_name = {path.name: path for path in paths}
     if len({path.parent for path in paths}) > 1:
         return list(paths)
     return [by_name[name] for name in frame_order(list(by_name))]
 
 
-def _stem(name: str) -> str:
+def _get_lower_stem(name: str) -> str:
     return name.rpartition(".")[0].lower()
 
 
-def _read(stems: Sequence[str]) -> tuple[list[_Name], bool, bool]:
-    """Return what some names say, whether that is in doubt, and whether it is just what natural order assumes."""
-    plain = [_COPY.sub("", stem, count=1) for stem in stems]
-    if len(set(plain)) == 1 and plain[0] in stems:  # a, a (1), a (2), as browsers and file managers name them
-        return _split(stems, _WHOLE)[0], False, False
-    timed = _in_24_hours(stems)
-    whole, signed, doubt = _split(timed, _WHOLE)
-    fractions = [digits for stem in timed for digits in _FRACTION.findall(stem)]
-    same = not signed and timed == list(stems)
+def _parse_names(stems: Sequence[str]) -> tuple[list[_ParsedName], bool, bool]:
+    """Parse the numbers in file names, choosing between integers, decimals and times of day.
+
+    Returns:
+        The parsed names, whether their order is ambiguous, and whether natural order is already correct.
+    """
+    originals = [_COPY_SUFFIX.sub("", stem, count=1) for stem in stems]
+    if len(set(originals)) == 1 and originals[0] in stems:  # a, a (1), a (2), as browsers and file managers name them
+        return _split_numbers(stems, _INTEGER)[0], False, False
+    converted = _convert_to_24_hours(stems)
+    as_integers, has_negatives, is_ambiguous = _split_numbers(converted, _INTEGER)
+    fractions = [digits for stem in converted for digits in _FRACTION.findall(stem)]
+    is_natural = not has_negatives and converted == list(stems)
     if not fractions or any(len(digits) > 1 and digits.endswith("0") for digits in fractions):
-        return whole, doubt, same  # counted, or padded to one width
-    decimal, signed, doubt = _split(timed, _DECIMAL)
-    if any(len(digits) > 1 and digits.startswith("0") for digits in fractions) or _ranks(decimal) == _ranks(whole):
-        return decimal, doubt, same and not signed and _ranks(decimal) == _ranks(whole)
-    as_decimal, as_counted = _unevenness(decimal), _unevenness(whole)
-    doubt |= min(as_decimal, as_counted) > 0.5
-    return (whole, doubt, same) if as_counted < as_decimal else (decimal, doubt, False)
+        return as_integers, is_ambiguous, is_natural  # counters, or decimals that are padded to one width
+    as_decimals, has_negatives, is_ambiguous = _split_numbers(converted, _DECIMAL)
+    has_leading_zero = any(len(digits) > 1 and digits.startswith("0") for digits in fractions)
+    is_same_order = _argsort(as_decimals) == _argsort(as_integers)
+    if has_leading_zero or is_same_order:
+        return as_decimals, is_ambiguous, is_natural and not has_negatives and is_same_order
+    # The two readings disagree: choose the one that spaces the frames more evenly.
+    decimal_unevenness = _measure_unevenness(as_decimals)
+    integer_unevenness = _measure_unevenness(as_integers)
+    is_ambiguous |= min(decimal_unevenness, integer_unevenness) > 0.5
+    if integer_unevenness < decimal_unevenness:
+        return as_integers, is_ambiguous, is_natural
+    return as_decimals, is_ambiguous, False
 
 
-def _in_24_hours(stems: Sequence[str]) -> list[str]:
-    """Rewrite times of day so that they rise, past noon and past midnight; other names stay."""
-    clocks = [found for stem in stems if (found := CLOCK.search(stem))]
+def _convert_to_24_hours(stems: Sequence[str]) -> list[str]:
+    """Rewrite times of day so that they keep increasing past noon and midnight. Other names are unchanged."""
+    clocks = [clock for clock in map(CLOCK.search, stems) if clock]
     if len(clocks) < len(stems):
         return list(stems)
-    hours = [int(clock[1]) % 12 + 12 * (clock[5] == "p") if clock[5] else int(clock[1]) for clock in clocks]
+    hours = [_parse_hour(clock) for clock in clocks]
     if set(hours) == {23, 0} and len({clock.string[: clock.start()] for clock in clocks}) == 1:
         hours = [hour or 24 for hour in hours]
     elif not any(clock[5] for clock in clocks):
@@ -102,52 +119,67 @@ def _in_24_hours(stems: Sequence[str]) -> list[str]:
     ]
 
 
-def _split(stems: Sequence[str], number: re.Pattern[str]) -> tuple[list[_Name], bool, bool]:
-    """Return texts and numbers of each name; whether some are negative; and whether a hyphen may be a minus after all.
+def _parse_hour(clock: re.Match[str]) -> int:
+    """Return the hour of a match of `CLOCK` on the 24-hour clock."""
+    hour = int(clock[1])
+    if not clock[5]:  # neither am nor pm
+        return hour
+    return hour % 12 + (12 if clock[5] == "p" else 0)
 
-    A hyphen is a minus if other names have none after the same text.
+
+def _split_numbers(stems: Sequence[str], number: re.Pattern[str]) -> tuple[list[_ParsedName], bool, bool]:
+    """Split each name into texts and numbers.
+
+    A hyphen before a number is a minus sign if other names have no hyphen after the same text.
+
+    Returns:
+        The parsed names, whether some numbers are negative, and whether a hyphen that was taken for a separator could
+        also be a minus sign.
     """
     rows = [number.split(stem) for stem in stems]  # text, hyphen, number, text, …
-    hyphens: dict[tuple[int, str], set[str]] = {}
+    hyphens: dict[tuple[int, str], set[str]] = {}  # (position, preceding text) → which of "-" and "" occur there
     for row in rows:
-        for place in range(0, len(row) - 1, 3):
-            hyphens.setdefault((place, row[place]), set()).add(row[place + 1])
-    minus = {where for where, found in hyphens.items() if len(found) > 1}
+        for position in range(0, len(row) - 1, 3):
+            hyphens.setdefault((position, row[position]), set()).add(row[position + 1])
+    signed_slots = {slot for slot, variants in hyphens.items() if len(variants) > 1}
     names = []
     for row in rows:
-        texts, numbers = [], []
-        for place in range(0, len(row) - 1, 3):
-            text, hyphen, digits = row[place : place + 3]
-            texts.append(text if (place, text) in minus else text + hyphen)
-            numbers.append(Decimal((hyphen if (place, text) in minus else "") + digits.replace(",", ".")))
-        names.append(_Name((*texts, row[-1]), tuple(numbers)))
-    doubt = any(found == {"-"} and text.endswith(("_", "=")) for (_, text), found in hyphens.items())
-    return names, bool(minus), doubt
+        texts = []
+        numbers = []
+        for position in range(0, len(row) - 1, 3):
+            text, hyphen, digits = row[position : position + 3]
+            is_signed = (position, text) in signed_slots
+            sign = hyphen if is_signed else ""
+            texts.append(text if is_signed else text + hyphen)
+            numbers.append(Decimal(sign + digits.replace(",", ".")))
+        names.append(_ParsedName((*texts, row[-1]), tuple(numbers)))
+    is_ambiguous = any(variants == {"-"} and text.endswith(("_", "=")) for (_, text), variants in hyphens.items())
+    return names, bool(signed_slots), is_ambiguous
 
 
-def _ranks(names: Sequence[_Name]) -> list[int]:
-    return sorted(range(len(names)), key=lambda place: names[place].key())
+def _argsort(names: Sequence[_ParsedName]) -> list[int]:
+    return sorted(range(len(names)), key=lambda index: names[index].get_sort_key())
 
 
-def _varying(names: Sequence[_Name]) -> list[int]:
-    """Places of the numbers that differ between names."""
-    shared = min(len(name.numbers) for name in names)
-    return [place for place in range(shared) if len({name.numbers[place] for name in names}) > 1]
+def _find_varying_positions(names: Sequence[_ParsedName]) -> list[int]:
+    """Return the positions of the numbers that differ between names."""
+    min_length = min(len(name.numbers) for name in names)
+    return [position for position in range(min_length) if len({name.numbers[position] for name in names}) > 1]
 
 
-def _unevenness(names: Sequence[_Name]) -> float:
-    """The share of steps between names, in their last number that varies, which differ from the most common step."""
-    places = _varying(names)
-    if not places:
+def _measure_unevenness(names: Sequence[_ParsedName]) -> float:
+    """Return the fraction of steps in the last varying number that differ from the median step by more than 10%."""
+    positions = _find_varying_positions(names)
+    if not positions:
         return 1.0
-    values = [names[rank].numbers[places[-1]] for rank in _ranks(names)]
+    values = [names[rank].numbers[positions[-1]] for rank in _argsort(names)]
     steps = [float(later - earlier) for earlier, later in itertools.pairwise(values)]
-    usual = statistics.median_low(steps)
-    return sum(abs(step - usual) > 0.1 * abs(usual) for step in steps) / len(steps)
+    median_step = statistics.median_low(steps)
+    return sum(abs(step - median_step) > 0.1 * abs(median_step) for step in steps) / len(steps)
 
 
 def order_notes(paths: Sequence[str]) -> tuple[str, ...]:
-    """Return what the names of a video's frame files, given in their order, leave in doubt.
+    """Return warnings about the names of a video's sorted frame files: an ambiguous order, gaps, or restarts.
 
     Raises:
         DataError: the files are not one sequence: some are copies, of a second sequence, or no frames at all.
@@ -155,66 +187,80 @@ def order_notes(paths: Sequence[str]) -> tuple[str, ...]:
     files = [os.path.basename(path) for path in paths]
     if len(files) < 3 or len({os.path.dirname(path) for path in paths}) > 1:
         return ()
-    stems = [_stem(file) for file in files]
-    names, doubt, _ = _read(stems)
-    if problem := _intruder(files, stems, names):
+    stems = [_get_lower_stem(file) for file in files]
+    names, is_ambiguous, _ = _parse_names(stems)
+    if problem := _describe_stray_file(files, stems, names):
         raise DataError(
             f"{os.path.dirname(paths[0])}: {problem}, so the order of the frames is unknown. "
             "Keep only the frames of one video in the folder, or name them with a pattern such as frame_*.png."
         )
     numbers = [name.numbers for name in names]
-    places = _varying(names)
-    if len({name.texts[:-1] for name in names}) > 1 and places and numbers != sorted(numbers):
-        doubt = True
-    checks: dict[str, Callable[[Sequence[_Name], list[int]], bool]] = {_GAPS: _has_gaps, RESTART: _restarts}
-    return (*([_DOUBT] if doubt else []), *(note for note, applies in checks.items() if applies(names, places)))
+    positions = _find_varying_positions(names)
+    if len({name.texts[:-1] for name in names}) > 1 and positions and numbers != sorted(numbers):
+        is_ambiguous = True
+    warnings = []
+    if is_ambiguous:
+        warnings.append(_AMBIGUOUS_ORDER_WARNING)
+    if _has_gaps(names, positions):
+        warnings.append(_GAPS_WARNING)
+    if _has_restarts(names, positions):
+        warnings.append(RESTART_WARNING)
+    return tuple(warnings)
 
 
-def _intruder(files: Sequence[str], stems: Sequence[str], names: Sequence[_Name]) -> str:
-    """Say which file does not belong among numbered frames; empty if all do, or they are not numbered."""
-    plain = [_COPY.sub("", stem, count=1) for stem in stems]
-    if len(set(plain)) == 1:
+def _describe_stray_file(files: Sequence[str], stems: Sequence[str], names: Sequence[_ParsedName]) -> str:
+    """Describe a file that does not belong among numbered frames; empty if all do, or they are not numbered."""
+    originals = [_COPY_SUFFIX.sub("", stem, count=1) for stem in stems]
+    if len(set(originals)) == 1:
         return ""
     by_stem = dict(zip(stems, files, strict=True))
-    for file, stem, original in zip(files, stems, plain, strict=True):
+    for file, stem, original in zip(files, stems, originals, strict=True):
         if original != stem and original in by_stem:
             return f"{file} is named like a copy of {by_stem[original]}"
     if len({name.numbers for name in names if name.numbers}) < 2:
         return ""
-    first: dict[tuple[Decimal, ...], str] = {}
+    file_by_numbers: dict[tuple[Decimal, ...], str] = {}
     for file, name in zip(files, names, strict=True):
-        if name.numbers and first.setdefault(name.numbers, file) != file:
-            return f"{first[name.numbers]} and {file} have the same number"
-    usual, count = Counter(len(name.numbers) for name in names).most_common(1)[0]
-    fewer = (file for file, name in zip(files, names, strict=True) if len(name.numbers) < usual)
-    odd = next(fewer, "") if count >= max(3, 0.75 * len(names)) else ""
-    return odd and f"{odd} is not numbered like the other images"
+        if name.numbers and file_by_numbers.setdefault(name.numbers, file) != file:
+            return f"{file_by_numbers[name.numbers]} and {file} have the same number"
+    common_length, count = Counter(len(name.numbers) for name in names).most_common(1)[0]
+    if count >= max(3, 0.75 * len(names)):
+        for file, name in zip(files, names, strict=True):
+            if len(name.numbers) < common_length:
+                return f"{file} is not numbered like the other images"
+    return ""
 
 
-def _has_gaps(names: Sequence[_Name], places: list[int]) -> bool:
+def _has_gaps(names: Sequence[_ParsedName], positions: list[int]) -> bool:
     """Whether numbers are missing from an otherwise even sequence; a clock, as in 101559 and 101600, misses none."""
-    if len(places) != 1:
+    if len(positions) != 1:
         return False
-    pairs = list(itertools.pairwise(name.numbers[places[0]] for name in names))
-    usual = statistics.median_low(float(later - earlier) for earlier, later in pairs)
-    steps = [float(b - a) / usual for a, b in pairs if not str(a).endswith("59") or b - a != 41] if usual > 0 else []
-    even = sum(abs(step - 1) < 0.1 for step in steps)
-    return even >= 0.7 * len(steps) and any(step > 1.9 for step in steps)
+    pairs = list(itertools.pairwise(name.numbers[positions[0]] for name in names))
+    median_step = statistics.median_low(float(later - earlier) for earlier, later in pairs)
+    if median_step <= 0:
+        return False
+    relative_steps = []
+    for earlier, later in pairs:
+        is_minute_carry = str(earlier).endswith("59") and later - earlier == 41  # from …59 to the next …00
+        if not is_minute_carry:
+            relative_steps.append(float(later - earlier) / median_step)
+    num_regular = sum(abs(step - 1) < 0.1 for step in relative_steps)
+    return num_regular >= 0.7 * len(relative_steps) and any(step > 1.9 for step in relative_steps)
 
 
-def _restarts(names: Sequence[_Name], places: list[int]) -> bool:
-    """Whether a named part, as in ``cam1_07`` and ``cam2_00``, has its own count of frames."""
-    if len(places) != 2:
+def _has_restarts(names: Sequence[_ParsedName], positions: list[int]) -> bool:
+    """Return whether the frame counter restarts for each named sequence, as in ``cam1_07`` and ``cam2_00``."""
+    if len(positions) != 2:
         return False
-    part, frame = places
+    sequence, frame = positions
     texts = names[0].texts
-    named = texts[part][-1:].isalpha() or any(letter.isalpha() for letter in texts[frame])
-    repeats = len({name.numbers[frame] for name in names}) < len(names)
-    return named and repeats and texts[frame].strip("-_ ") not in _UNITS
+    is_named = texts[sequence][-1:].isalpha() or any(letter.isalpha() for letter in texts[frame])
+    has_repeats = len({name.numbers[frame] for name in names}) < len(names)
+    return is_named and has_repeats and texts[frame].strip("-_ ") not in _TIME_UNITS
 
 
-def with_order_notes(case: Case) -> Case:
-    """Return a case with the notes on the names of its frame files, if it has such files.
+def add_order_warnings(case: Case) -> Case:
+    """Return the case with warnings about the names of its frame files, if it has such files.
 
     Raises:
         DataError: see `order_notes`.

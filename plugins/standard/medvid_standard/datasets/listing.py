@@ -1,4 +1,4 @@
-"""Collect what a layout leaves out or wants to say while it lists its cases, and make the index."""
+"""Build the `Index` of a data set, and collect the clips that were skipped and the notes for the user."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -29,15 +29,17 @@ BESIDE_CINE = Remark(
 
 @dataclass
 class Listing:
-    """All that a layout finds out beside its cases.
+    """A builder of an `Index`, which collects skipped clips and notes while a layout lists its cases.
 
     Attributes:
         root: the folder or file of the data.
-        layout: what is expected there, in words for error messages.
+        layout: a description of the expected content, for error messages.
         skipped: name of each clip that cannot be used → the reason.
-        unwanted: name of each sound clip that is left out on purpose → the reason.
-        unannotated: those of both kinds that only lack annotation.
-        left_out: see `Index`, as for ``notes`` and ``paths``.
+        unwanted: name of each valid clip that is excluded on purpose → the reason.
+        unannotated: the skipped or unwanted clips that only lack annotation.
+        left_out: see `Index.left_out`.
+        notes: see `Index.notes`.
+        paths: see `Index.paths`.
     """
 
     root: Path
@@ -54,13 +56,13 @@ class Listing:
         self.notes.append(Remark("note", text))
 
     def skip_unannotated(self, name: str, reason: str) -> None:
-        """Leave out a clip that only lacks annotation."""
+        """Skip a clip that only lacks annotation."""
         self.skipped[name] = reason
         self.unannotated.add(name)
 
     @contextmanager
     def skipping(self, name: str) -> Iterator[None]:
-        """Leave out a clip if the block that reads it raises a `DataError`."""
+        """Record a clip as skipped if the ``with`` block that reads it raises a `DataError`."""
         try:
             yield
         except UnannotatedError as error:
@@ -69,9 +71,10 @@ class Listing:
             self.skipped[name] = str(error)
 
     def list_frames(self, name: str, folder: Path, masks: Path | None = None) -> list[Path]:
-        """Return the pictures of a clip; none if it is skipped.
+        """Return the frame files of a clip; an empty list if it is skipped.
 
-        It is skipped without pictures and, unless these are new data, without the folder of its ``masks``.
+        A clip is skipped if it has no images, or if the folder ``masks`` is missing. New data for a trained model need
+        no masks.
         """
         frames = drop_other_streams(list_files(folder, SUFFIXES))
         if not frames:
@@ -82,7 +85,7 @@ class Listing:
         return frames
 
     def divide(self, cases: Iterable[Case]) -> list[Case]:
-        """Return a case for each recording in the folders of these. One whose frames have no clear order is skipped."""
+        """Return one case per recording, see `divide_case`. A case whose frames have no clear order is skipped."""
         divided = []
         for case in cases:
             with self.skipping(case.case_id):
@@ -90,17 +93,21 @@ class Listing:
         return divided
 
     def make_index(self, cases: Iterable[Case], outputs: Iterable[OutputSpec] = ()) -> Index:
-        """Return the index of these cases, see `divide`. DataError: none can be used, or two share a name."""
+        """Return the index of these cases, after `divide`.
+
+        Raises:
+            DataError: if no case is usable, or two have the same name.
+        """
         usable = self.divide(cases)
         if not usable:
-            why = summarise_failures(self.skipped | self.unwanted) or "Nothing there looks like one"
-            raise DataError(f"No usable clip in {self.root}. {why}. Expected: {self.layout}.")
-        if twice := [name for name, count in Counter(case.case_id for case in usable).items() if count > 1]:
+            reasons = summarise_failures(self.skipped | self.unwanted) or "Nothing there looks like one"
+            raise DataError(f"No usable clip in {self.root}. {reasons}. Expected: {self.layout}.")
+        if duplicates := [name for name, count in Counter(case.case_id for case in usable).items() if count > 1]:
             raise DataError(
-                f"{self.root}: the case name {', '.join(map(repr, twice[:3]))} stands for more than one clip. "
+                f"{self.root}: the case name {', '.join(map(repr, duplicates[:3]))} stands for more than one clip. "
                 "Case names must be unique over the whole data set: rename the folders, files or case_id values."
             )
-        # Files about which a remark speaks need no second one that calls them unread.
+        # Files that a note already explains must not be reported again as unread.
         cines = (case.streams["video"] for case in usable if has_code(case.notes, BESIDE_CINE.code))
         explained = [*self.unwanted, *(str(Path(cine.paths[0]).parent) for cine in cines)]
         return Index(
@@ -128,15 +135,15 @@ def make_index(
     unwanted: Mapping[str, str] | None = None,
     left_out: Mapping[str, str] | None = None,
 ) -> Index:
-    """Check the cases as a whole.
+    """Return the index of a data set, after checking that it has usable cases with unique names.
 
     Args:
-        cases: those that can be used.
-        outputs: what there is to predict.
+        cases: the usable cases.
+        outputs: the prediction targets.
         skipped: name of each clip that cannot be used → the reason.
-        root: folder or file, for error texts.
+        root: folder or file, for error messages.
         layout: what was expected there.
-        unwanted: name of each sound clip that is left out on purpose → the reason.
+        unwanted: name of each valid clip that is excluded on purpose → the reason.
         left_out: other files that are not read; see `Index.left_out`.
 
     Raises:

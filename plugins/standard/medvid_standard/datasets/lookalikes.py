@@ -1,4 +1,4 @@
-"""Tell masks from clips where both lie in one folder: by their names, and by what they show."""
+"""Distinguish masks from clips in a folder that contains both, by file name and by content."""
 
 import re
 from collections.abc import Collection, Sequence
@@ -17,43 +17,48 @@ from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.name_words import MASK_WORD
 from medvid_standard.formats.detect import clip_reader
 
-_MARKED = re.compile(rf"(?:^|[-_. ])(?:{MASK_WORD.pattern}|roi)(?:$|[-_. 0-9])", re.IGNORECASE)
-_CERTAIN = re.compile(r"[-_.](?:gt|masks?)$", re.IGNORECASE)
-_MOST_VALUES = 16
+_MASK_MARKER = re.compile(rf"(?:^|[-_. ])(?:{MASK_WORD.pattern}|roi)(?:$|[-_. 0-9])", re.IGNORECASE)
+_MASK_SUFFIX = re.compile(r"[-_.](?:gt|masks?)$", re.IGNORECASE)
+_MAX_GREY_LEVELS = 16
 
 
 def masks_among(paths: Sequence[Path]) -> set[Path]:
-    """Return those of the files and folders in a folder that hold masks, not clips or frames.
+    """Return the paths, among the entries of one folder, that hold masks rather than clips or frames.
 
-    These are called ``a_mask`` or ``a_gt`` next to ``a``; or they look like masks, and their names have a word such as
-    seg or label, or extend the name of another. Only the pictures of those with such names are read.
+    A path is a mask if it is called ``a_mask`` or ``a_gt`` next to ``a``. It is also one if its name is suspicious and
+    its content looks like a mask. A suspicious name has a word such as seg or label, or extends another name. Only
+    files with such names are opened.
     """
     names = {path: stem(path) for path in paths}
-    known = set(names.values())
-    if all(_MARKED.search(name) for name in known) and not any(_extends(name, known) for name in known):
-        return set()  # the word tells none from the others
-    return {path for path, name in names.items() if _is_mask(path, name, known)}
+    all_names = set(names.values())
+    if all(_MASK_MARKER.search(name) for name in all_names) and not any(
+        _extends_another_name(name, all_names) for name in all_names
+    ):
+        return set()  # all names have the word, so it distinguishes nothing
+    return {path for path, name in names.items() if _is_mask(path, name, all_names)}
 
 
 def _is_mask(path: Path, name: str, names: Collection[str]) -> bool:
-    if _CERTAIN.search(name) and _CERTAIN.sub("", name) in names:
+    if _MASK_SUFFIX.search(name) and _MASK_SUFFIX.sub("", name) in names:
         return True
-    marked = bool(_MARKED.search(name))
+    has_marker = bool(_MASK_MARKER.search(name))
     try:
-        images = _some_pictures(path) if marked or _extends(name, names) else []
+        images = _read_sample_frames(path) if has_marker or _extends_another_name(name, names) else []
     except DataError:
         return False
-    shown = [image for image in images if image.any()]
-    return all(map(looks_like_mask, shown)) if shown else marked and len(images) > 0
+    non_black = [image for image in images if image.any()]
+    if non_black:
+        return all(map(looks_like_mask, non_black))
+    return has_marker and len(images) > 0
 
 
-def _extends(name: str, names: Collection[str]) -> bool:
-    """Whether a name is another one followed by a word."""
+def _extends_another_name(name: str, names: Collection[str]) -> bool:
+    """Return whether a name is another one followed by a word."""
     return any(name[: gap.start()] in names for gap in re.finditer(r"[-_.](?=[^\W\d])", name))
 
 
-def _some_pictures(path: Path) -> list[Array]:
-    """Read the first and the middle picture of a file or a folder of images. DataError: they cannot be read."""
+def _read_sample_frames(path: Path) -> list[Array]:
+    """Read the first and the middle frame of a file or a folder of images. Raises `DataError` if unreadable."""
     files = list_files(path, SUFFIXES) if path.is_dir() else [path]
     if not files:
         return []
@@ -64,11 +69,15 @@ def _some_pictures(path: Path) -> list[Array]:
 
 
 def looks_like_mask(image: Array) -> bool:
-    """Whether a picture uint8 [H,W,3] consists of a few flat areas on black, even after lossy compression."""
+    """Return whether an image uint8 [H,W,3] consists of a few flat areas on black, even after lossy compression."""
     grey = np.maximum.reduce(list(np.moveaxis(image, -1, 0)))  # ten times as fast as a maximum along the last axis
     counts = np.bincount(grey.ravel(), minlength=256)
-    if min(grey.shape) < 8 or counts[:3].sum() < grey.size / 4 or counts[0] == grey.size:
+    has_black_background = counts[:3].sum() >= grey.size / 4
+    if min(grey.shape) < 8 or not has_black_background or counts[0] == grey.size:
         return False
-    if np.count_nonzero(counts) <= _MOST_VALUES:
+    if np.count_nonzero(counts) <= _MAX_GREY_LEVELS:
         return bool(squares(grey).mean() > 0.7)
-    return bool(counts[240:].sum() > 0.85 * counts[32:].sum() > 0)
+    # Lossy compression adds many grey levels to a binary mask, but its foreground stays nearly white.
+    num_white = counts[240:].sum()
+    num_foreground = counts[32:].sum()
+    return bool(num_foreground > 0 and num_white > 0.85 * num_foreground)

@@ -1,4 +1,4 @@
-"""A table that lists the data: one row per clip.
+"""The manifest layout: a CSV or Excel table with one row per clip.
 
 docs/how-to/own-data.md describes its columns, and `medvid_standard.tables` reads the file. The folders of nnU-Net, and
 lists of classes without a header, are read as such rows too.
@@ -28,30 +28,40 @@ from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.divided_cases import find_undivided_id
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts import class_lists, nnunet_folder
-from medvid_standard.datasets.manifest_parts.events.files import names_table
+from medvid_standard.datasets.manifest_parts.events.files import is_table_path
 from medvid_standard.datasets.manifest_parts.frame_column import add_frame_labels
-from medvid_standard.datasets.manifest_parts.frame_labels import doubts
-from medvid_standard.datasets.manifest_parts.labels import Column, find_columns, make_column_error, number_column
+from medvid_standard.datasets.manifest_parts.frame_labels import check_label_units
+from medvid_standard.datasets.manifest_parts.labels import (
+    TargetColumn,
+    find_columns,
+    find_number_column,
+    make_column_error,
+)
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 from medvid_standard.datasets.manifest_parts.manifest_rows import (
-    FILE,
-    KNOWN,
+    FILE_ALIASES,
+    KNOWN_COLUMNS,
     Row,
+    check_patient_ids,
     is_manifest,
     manifests_in,
-    notes_on_patients,
     read_rows,
 )
 from medvid_standard.datasets.manifest_parts.points import PointColumn, find_points
-from medvid_standard.datasets.manifest_parts.private_errors import concealing_errors
-from medvid_standard.datasets.manifest_parts.visits import Outlook, list_histories, name_series, next_output
+from medvid_standard.datasets.manifest_parts.private_errors import pseudonymise_errors
+from medvid_standard.datasets.manifest_parts.visits import (
+    ForecastTimes,
+    list_histories,
+    make_forecast_output,
+    name_series,
+)
 from medvid_standard.datasets.masks.joined_masks import READER as JOINED
 from medvid_standard.datasets.masks.joined_masks import join_masks
 from medvid_standard.datasets.masks.mask_names import describe_foreign_masks
 from medvid_standard.datasets.masks.mask_places import ONE_PHASE
 from medvid_standard.datasets.masks.masks import MaskPlan, plan
-from medvid_standard.datasets.masks.matching import require_readable, settle, with_masks
-from medvid_standard.datasets.media import locate_all, locate_masks, names_its_slices
+from medvid_standard.datasets.masks.matching import attach_masks, require_readable, resolve_masks
+from medvid_standard.datasets.media import has_slice_positions, locate_all, locate_masks
 from medvid_standard.datasets.unused_settings import describe_unused
 from medvid_standard.tables import Table, is_table, open_table
 from medvid_standard.tables.columns import Header, split_header
@@ -60,11 +70,13 @@ __all__ = ["can_read", "index", "unlabelled"]
 
 
 LAYOUT = "a CSV or Excel table with a column file and a column mask, label, frame_labels, anomaly or points"
-_FEW = 3  # more tables in a folder are annotations of single clips
-_VISITS = "several visits of a patient (group_id), each with a visit_time and the number to forecast"
-_REORDERED = "the DICOM file stores its frames in another order: annotations are taken to count them in order of time"
+_MAX_CANDIDATE_TABLES = 3  # a folder with more tables probably has one annotation table per clip
+_VISITS_LAYOUT = "several visits of a patient (group_id), each with a visit_time and the number to forecast"
+_REORDERED_NOTE = (
+    "the DICOM file stores its frames in another order: annotations are taken to count them in order of time"
+)
 _SETTINGS_OF_COLUMNS = {
-    "mask": tuple(each.name for each in fields(ManifestConfig) if each.name.startswith("mask_")),
+    "mask": tuple(setting.name for setting in fields(ManifestConfig) if setting.name.startswith("mask_")),
     "label": ("labels", "ordinal", "multilabel"),
     "frame_labels": ("frame_classes", "unmarked"),
     "points": ("points", "min_likelihood"),
@@ -72,20 +84,23 @@ _SETTINGS_OF_COLUMNS = {
 
 
 def can_read(root: Path) -> bool:
-    """Whether this is a table, or a folder with a ``manifest.csv`` or the like, or with lists of classes."""
+    """Return whether this is a table, or a folder with a ``manifest.csv`` or the like, or with lists of classes."""
     return bool((is_manifest(root) if root.is_file() else manifests_in(root)) or class_lists.find_lists(root))
 
 
 def hint(root: Path) -> str:
-    """Return how to use a table in a folder as a manifest; empty unless the columns of just one resemble one's."""
-    paths = (
-        [path for path in sorted(root.iterdir()) if is_table(path) and path.suffix != ".txt"] if root.is_dir() else []
-    )
+    """Return advice on using a table in this folder as the manifest; empty unless exactly one table resembles one."""
+    if not root.is_dir():
+        return ""
+    paths = [path for path in sorted(root.iterdir()) if is_table(path) and path.suffix != ".txt"]
+    if len(paths) > _MAX_CANDIDATE_TABLES:
+        return ""
     tables = []
-    for path in paths if len(paths) <= _FEW else ():
+    for path in paths:
         with suppress(DataError):
-            table = open_table(path, optional=dict.fromkeys(KNOWN, ()) | {"file": FILE})
-            tables += [table] if table.found or any("file" in column.lower() for column in table.header) else []
+            table = open_table(path, optional=dict.fromkeys(KNOWN_COLUMNS, ()) | {"file": FILE_ALIASES})
+            if table.found or any("file" in column.lower() for column in table.header):
+                tables.append(table)
     if len(tables) != 1:
         return ""
     path = tables[0].path
@@ -97,21 +112,21 @@ def hint(root: Path) -> str:
 
 
 def index(root: Path | None, config: ManifestConfig) -> Index:
-    """List the cases; the header of every video is opened. A video that cannot be read is skipped and named.
+    """List the cases, reading the header of every video. An unreadable video is skipped and reported.
 
     Raises:
-        DataError: if the table, a column, a file, a cell or a mask is missing or does not fit; the text names the row.
+        DataError: if the table, a column, a file, a cell or a mask is missing or does not fit; the message names the row.
         ConfigError: if class names and mask values do not fit, or settings contradict each other.
     """
-    with concealing_errors(root):
+    with pseudonymise_errors(root):
         return _list_cases(root, config)
 
 
 def _list_cases(root: Path | None, config: ManifestConfig) -> Index:
-    rows, table, config = _read(root, config)
+    rows, table, config = _read_manifest(root, config)
     listing = Listing(table.path, LAYOUT, notes=table.notes)
     unlabelled_rows = []
-    if not table.header:  # the folder or list of another tool, whose test often has no labels
+    if not table.header:  # an nnU-Net folder or a class list, whose test split often has no labels
         unlabelled_rows = [row for row in rows if not _is_labelled(row)]
         rows = _drop_lone_split(list(filter(_is_labelled, rows)))
         if not rows:
@@ -122,16 +137,16 @@ def _list_cases(root: Path | None, config: ManifestConfig) -> Index:
     for row in unlabelled_rows:
         listing.skip_unannotated(row.cells["case_id"], "it has no label")
     _check_settings(table, [] if config.progression else rows, config)
-    with _explained(table):
+    with _append_notes_to_errors(table):
         list_cases = _list_forecasts if config.progression else _list_annotated
         cases, outputs = list_cases(table, rows, config, listing)
-        if listing.skipped or config.progression:  # a last visit gives only its number
-            listing.left_out = _excuse_files([*unlabelled_rows, *rows])
+        if listing.skipped or config.progression:  # of a patient's last visit only the target is used, not the clip
+            listing.left_out = _list_referenced_files([*unlabelled_rows, *rows])
         return listing.make_index(cases, outputs)
 
 
-def _excuse_files(rows: Sequence[Row]) -> dict[str, str]:
-    """Return the files of some rows as `Index.left_out`, so that none of them counts as overlooked."""
+def _list_referenced_files(rows: Sequence[Row]) -> dict[str, str]:
+    """Return the files of these rows as `Index.left_out`, so that they are not reported as overlooked."""
     cells = (row.cells.get(column) for row in rows for column in ("file", "mask"))
     return {cell: "" for cell in cells if cell and "*" not in cell}
 
@@ -141,16 +156,16 @@ def _is_labelled(row: Row) -> bool:
 
 
 def _drop_lone_split(rows: list[Row]) -> list[Row]:
-    """Return the rows without a split if all are for training, so that validation and test are drawn."""
+    """Clear the split of all rows if it is always "train", so that validation and test splits are sampled."""
     if any(row.cells["split"] != "train" for row in rows):
         return rows
     return [replace(row, cells=row.cells | {"split": ""}) for row in rows]
 
 
 def _check_settings(table: Table, rows: Sequence[Row], config: ManifestConfig) -> None:
-    """Refuse a choice of rows that cannot be applied, and note the settings of columns that are not read."""
+    """Reject row filters that cannot be applied, and add a note for each setting whose column is not read."""
     if (config.observers or config.subjects) and not any(
-        names_table(row.cells.get("frame_labels", "")) for row in rows
+        is_table_path(row.cells.get("frame_labels", "")) for row in rows
     ):
         raise DataError(
             f"{table.path}: dataset.observers and dataset.subjects choose rows in tables of time, and none is read. "
@@ -165,45 +180,47 @@ def _check_settings(table: Table, rows: Sequence[Row], config: ManifestConfig) -
 
 
 def _list_annotated(
-    read: Table, rows: Sequence[Row], config: ManifestConfig, listing: Listing
+    table: Table, rows: Sequence[Row], config: ManifestConfig, listing: Listing
 ) -> tuple[list[Case], list[OutputSpec]]:
     """Return the clips with their annotations, and the outputs."""
-    table = read.path
+    table_path = table.path
     has_masks = any(row.cells.get("mask") for row in rows)
     masks = plan(config) if has_masks else None
     if config.classes and not config.labels and not has_masks:
         config = replace(config, labels=tuple(config.classes))
-    numbered = [(row.number, row.cells | row.extra) for row in rows]
-    has_marks = any(row.cells.get("frame_labels") for row in rows)
-    columns = find_columns(numbered, config, table)
-    points = find_points(numbered, config.points, table, min_likelihood=config.min_likelihood)
-    if masks is None and not columns and points is None and not has_marks:
+    numbered_rows = [(row.number, row.cells | row.extra) for row in rows]
+    has_frame_labels = any(row.cells.get("frame_labels") for row in rows)
+    columns = find_columns(numbered_rows, config, table_path)
+    points = find_points(numbered_rows, config.points, table_path, min_likelihood=config.min_likelihood)
+    if masks is None and not columns and points is None and not has_frame_labels:
         purpose = "score" if NewData.get_current() else "learn"
         raise UnannotatedError(
-            f"{table} has no mask and no label in any row: there is nothing to {purpose}. Fill the column mask, label, "
-            "frame_labels, anomaly or points, or name a column of classes with dataset.label_column=… or columns of "
-            f"numbers with dataset.targets=[…]; columns found: {read.listing()}."
+            f"{table_path} has no mask and no label in any row: there is nothing to {purpose}. Fill the column mask, "
+            "label, frame_labels, anomaly or points, or name a column of classes with dataset.label_column=… or "
+            f"columns of numbers with dataset.targets=[…]; columns found: {table.listing()}."
         )
-    needs_mask = not columns and points is None and not has_marks
+    needs_mask = not columns and points is None and not has_frame_labels
     cases, rows_of_cases = _RowReader(listing, config.covariates, masks, columns, points, needs_mask).read(rows)
-    read.notes.extend((*notes_on_patients(read, cases), *doubts(cases), *_describe_joined_masks(cases)))
-    of_frames: list[OutputSpec] = []
-    if has_marks and cases:
-        cases, of_frames = add_frame_labels(cases, rows_of_cases, read, config)
-    cases, outputs = settle(cases, masks, config)
+    table.notes.extend((*check_patient_ids(table, cases), *check_label_units(cases), *_describe_joined_masks(cases)))
+    frame_outputs: list[OutputSpec] = []
+    if has_frame_labels and cases:
+        cases, frame_outputs = add_frame_labels(cases, rows_of_cases, table, config)
+    cases, outputs = resolve_masks(cases, masks, config)
     outputs += [column.output for column in columns if column.output.name != "anomaly"]
-    outputs += [*of_frames, *(column.output for column in columns if column.output.name == "anomaly")]
+    outputs += [*frame_outputs, *(column.output for column in columns if column.output.name == "anomaly")]
     outputs += [points.output] if points else []
     names = [output.name for output in outputs]
-    if twice := [name for name in names if names.count(name) > 1]:
-        raise DataError(f"{table}: two outputs would be called {twice[0]!r}. Rename that action, tier or column.")
+    if duplicates := [name for name in names if names.count(name) > 1]:
+        raise DataError(
+            f"{table_path}: two outputs would be called {duplicates[0]!r}. Rename that action, tier or column."
+        )
     return cases, outputs
 
 
 def _describe_joined_masks(cases: Sequence[Case]) -> list[Note]:
-    """Return a guess if a pattern such as ``a*.png`` also catches the masks of another picture."""
+    """Return a warning if a mask pattern such as ``a*.png`` also matches the masks of another image."""
     masks = {Path(case.streams["video"].paths[0]): case.streams.get("mask") for case in cases if case.frames == 1}
-    joined = {picture: map(Path, own.paths) for picture, own in masks.items() if own and own.reader == JOINED}
+    joined = {image: map(Path, source.paths) for image, source in masks.items() if source and source.reader == JOINED}
     return describe_foreign_masks(list(masks), joined) if joined else []
 
 
@@ -211,61 +228,68 @@ def unlabelled(root: Path | None, config: ManifestConfig) -> Index:
     """List the clips of all rows to predict on; annotations are ignored, except for a history of visits.
 
     Raises:
-        DataError: if the table, a file or a cell is missing or does not fit; the text names the row.
+        DataError: if the table, a file or a cell is missing or does not fit; the message names the row.
         ConfigError: if settings contradict each other.
     """
-    with concealing_errors(root):
+    with pseudonymise_errors(root):
         return _list_videos(root, config)
 
 
 def _list_videos(root: Path | None, config: ManifestConfig) -> Index:
-    rows, table, config = _read(root, config, annotated=bool(config.progression))
+    rows, table, config = _read_manifest(root, config, annotated=bool(config.progression))
     rows = rows if table.header else _drop_lone_split(rows)
-    listing = Listing(table.path, "a table with a column file", notes=table.notes, left_out=_excuse_files(rows))
+    listing = Listing(
+        table.path, "a table with a column file", notes=table.notes, left_out=_list_referenced_files(rows)
+    )
     if config.progression:
-        with _explained(table):
+        with _append_notes_to_errors(table):
             return listing.make_index(*_list_forecasts(table, rows, config, listing, looks_ahead=True))
-    with _explained(table):
+    with _append_notes_to_errors(table):
         cases, _ = _RowReader(listing, config.covariates).read(rows)
     return listing.make_index(cases)
 
 
 def _list_forecasts(
-    read: Table, rows: Sequence[Row], config: ManifestConfig, listing: Listing, looks_ahead: bool = False
+    table: Table, rows: Sequence[Row], config: ManifestConfig, listing: Listing, looks_ahead: bool = False
 ) -> tuple[list[Case], list[OutputSpec]]:
-    """List the histories of patients: their clips, joined. If it ``looks_ahead``, also those of future visits."""
+    """List the cases for forecasting: each is a patient's history, the clips of consecutive visits joined together.
+
+    With ``looks_ahead``, there are also cases that forecast future visits, whose targets are unknown.
+    """
     name = config.progression
-    table = read.path
+    table_path = table.path
     if config.targets:
         raise ConfigError(
             f"dataset.progression={name} forecasts one number, and dataset.targets={list(config.targets)} "
             "names others. Leave one of the two out."
         )
-    column = number_column([(row.number, row.extra) for row in rows], name, table, "progression")
-    series = _read_series(read, rows, config.series_column)
+    column = find_number_column([(row.number, row.extra) for row in rows], name, table_path, "progression")
+    series = _read_series(table, rows, config.series_column)
     recorded: list[Row] = []
     planned: dict[str, list[int]] = {}
     for row in rows:
         if row.cells["file"]:
             recorded.append(replace(row, extra=row.extra | {SERIES: series[row.number]}) if series else row)
         else:
-            whose = name_series(row.cells.get("group_id", ""), series.get(row.number, ""))
-            planned.setdefault(whose, []).append(row.number)
+            series_name = name_series(row.cells.get("group_id", ""), series.get(row.number, ""))
+            planned.setdefault(series_name, []).append(row.number)
     clips, rows_of_clips = _RowReader(listing, config.covariates, columns=[column]).read(recorded)
-    found = listing.make_index(clips)
+    clip_index = listing.make_index(clips)
     rows_by_id = {clip.case_id: row.number for clip, row in zip(clips, rows_of_clips, strict=True)}
-    lines = {clip.case_id: rows_by_id[find_undivided_id(clip.case_id, rows_by_id)] for clip in found.cases}
-    known = {name_series(clip.group_id, each) for clip in clips for each in ("", clip.metadata.get(SERIES, ""))}
-    for whose in sorted(planned.keys() - known):
-        listing.skipped[f"row {planned[whose][0]}"] = "it plans a visit, but no clip has its group_id and series"
-    outlook = Outlook(planned, config.horizon) if looks_ahead else None
-    cases = list_histories(found.cases, name, read.column("visit_time"), lines, outlook, listing)
-    listing.layout = _VISITS
-    return cases, [next_output(name)]
+    row_numbers = {clip.case_id: rows_by_id[find_undivided_id(clip.case_id, rows_by_id)] for clip in clip_index.cases}
+    recorded_series = {
+        name_series(clip.group_id, clip_series) for clip in clips for clip_series in ("", clip.metadata.get(SERIES, ""))
+    }
+    for series_name in sorted(planned.keys() - recorded_series):
+        listing.skipped[f"row {planned[series_name][0]}"] = "it plans a visit, but no clip has its group_id and series"
+    outlook = ForecastTimes(planned, config.horizon) if looks_ahead else None
+    cases = list_histories(clip_index.cases, name, table.column("visit_time"), row_numbers, outlook, listing)
+    listing.layout = _VISITS_LAYOUT
+    return cases, [make_forecast_output(name)]
 
 
 def _read_series(table: Table, rows: Sequence[Row], name: str) -> dict[int, str]:
-    """Return the series of each row, in one spelling. A planned visit may lack one, and then holds for all."""
+    """Return the series of each row number, with spellings unified. A planned visit without one applies to all."""
     if not name:
         return {}
     if name not in table.found:
@@ -273,11 +297,13 @@ def _read_series(table: Table, rows: Sequence[Row], name: str) -> dict[int, str]
     column = table.column(name)
     if empty := [row.number for row in rows if row.cells["file"] and row.number not in column.texts]:
         raise DataError(f"{column.where(empty[0])}: it is empty. Say which series the clip belongs to.")
-    meant = column.unified()
-    return {number: meant[text] for number, text in column.texts.items()}
+    canonical = column.unified()
+    return {number: canonical[text] for number, text in column.texts.items()}
 
 
-def _read(root: Path | None, config: ManifestConfig, annotated: bool = True) -> tuple[list[Row], Table, ManifestConfig]:
+def _read_manifest(
+    root: Path | None, config: ManifestConfig, annotated: bool = True
+) -> tuple[list[Row], Table, ManifestConfig]:
     """Read the table, which is the root itself or the manifest in it; also return the settings that apply to it."""
     if root is None:
         raise DataError(f"No table was given. Name one with --data PATH: {LAYOUT}.")
@@ -290,38 +316,43 @@ def _read(root: Path | None, config: ManifestConfig, annotated: bool = True) -> 
     path, *others = (manifests_in(root) or [root / "manifest.csv"]) if root.is_dir() else [root]
     if not path.is_file():
         raise DataError(f"The table {path} does not exist. Name with --data {LAYOUT}, or a folder with manifest.csv.")
-    if new := NewData.get_current():
-        config = _choose_columns(path, config, new)
+    if new_data := NewData.get_current():
+        config = _choose_columns(path, config, new_data)
     rows, table = read_rows(path, config, annotated)
     if newer := [other.name for other in others if other.stat().st_mtime > path.stat().st_mtime]:
         table.notes.append(f"{path.name} was read, but {newer[0]} is newer: to read that, name it with --data")
     return rows, table, config
 
 
-def _choose_columns(path: Path, config: ManifestConfig, new: NewData) -> ManifestConfig:
-    """Return the settings for a table of new data: what the model needs, and the run's columns if it has them."""
-    columns = open_table(path, optional=dict.fromkeys(KNOWN, ()) | {"file": FILE}).header
-    header, chosen = Header(columns), dict[str, Any]()
-    for setting in ("group_column", "label_column") if new.outputs else ("group_column",):
-        if setting in new.of_run and header.matches([new.of_run[setting]]):
-            chosen |= new.inherit(setting)
-    if any(name in new.streams for name in new.of_run.get("covariates", ())):
-        chosen |= new.inherit("covariates")
-    if new.list_classes("multilabel") and not new.list_classes("classification", "ordinal") and not config.ordinal:
-        chosen["multilabel"] = True
+def _choose_columns(path: Path, config: ManifestConfig, new_data: NewData) -> ManifestConfig:
+    """Return the settings for a table of new data: the model's outputs, and the training run's columns if present."""
+    columns = open_table(path, optional=dict.fromkeys(KNOWN_COLUMNS, ()) | {"file": FILE_ALIASES}).header
+    header = Header(columns)
+    overrides: dict[str, Any] = {}
+    for setting in ("group_column", "label_column") if new_data.outputs else ("group_column",):
+        if setting in new_data.of_run and header.matches([new_data.of_run[setting]]):
+            overrides |= new_data.inherit(setting)
+    if any(name in new_data.streams for name in new_data.of_run.get("covariates", ())):
+        overrides |= new_data.inherit("covariates")
+    if (
+        new_data.list_classes("multilabel")
+        and not new_data.list_classes("classification", "ordinal")
+        and not config.ordinal
+    ):
+        overrides["multilabel"] = True
     if not (config.targets or config.progression):
         targets = []
-        for name in new.list_classes("regression"):
+        for name in new_data.list_classes("regression"):
             aliases = [column for column in columns if term(name) and term(split_header(column)[0]) is term(name)]
-            mapped = [column for column in columns if {name.lower(), column.lower()} <= new.mapped]
+            mapped = [column for column in columns if {name.lower(), column.lower()} <= new_data.mapped]
             targets += [name] if header.matches([name]) else mapped or aliases
-        chosen["targets"] = tuple(dict.fromkeys(targets))
-    return replace(config, **chosen)
+        overrides["targets"] = tuple(dict.fromkeys(targets))
+    return replace(config, **overrides)
 
 
 @contextmanager
-def _explained(table: Table) -> Iterator[None]:
-    """Add to an error what the reader has left out or guessed, since that may be its cause."""
+def _append_notes_to_errors(table: Table) -> Iterator[None]:
+    """Append the table reader's notes to a `DataError`, since what it skipped or guessed may be the cause."""
     try:
         yield
     except DataError as error:
@@ -332,91 +363,97 @@ def _explained(table: Table) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class _RowReader:
-    """Makes cases of the rows of a table.
+    """A converter from manifest rows to cases.
 
     Attributes:
-        listing: receives the reason for each clip that is left out; its root is the table.
-        covariates: the columns that become streams of numbers.
+        listing: receives the reason for each skipped clip. Its root is the path of the table.
+        covariates: the columns that become numeric input streams.
         masks: how masks are read; None if they are not.
-        columns: the columns of labels.
-        points: the column of points, if there is one.
-        needs_mask: whether masks are the only annotation, so that a row without one is left out.
+        columns: the label columns.
+        points: the keypoint column, if there is one.
+        needs_mask: whether masks are the only annotation, so that a row without one is skipped.
     """
 
     listing: Listing
     covariates: Sequence[str]
     masks: MaskPlan | None = None
-    columns: Sequence[Column] = ()
+    columns: Sequence[TargetColumn] = ()
     points: PointColumn | None = None
     needs_mask: bool = False
 
     def read(self, rows: Sequence[Row]) -> tuple[list[Case], list[Row]]:
-        """Return the cases, and the row of each. DataError: with the faults of all rows."""
-        found: list[tuple[Case, Row]] = []
+        """Return the cases, and the row of each. The errors of all rows are raised together as one `DataError`."""
+        cases_with_rows: list[tuple[Case, Row]] = []
         with together() as checked:
             for row in rows:
                 with checked():
-                    found += [(case, row) for case in self._read_row(row)]
-        return [case for case, _ in found], [row for _, row in found]
+                    cases_with_rows += [(case, row) for case in self._read_row(row)]
+        return [case for case, _ in cases_with_rows], [row for _, row in cases_with_rows]
 
     def _read_row(self, row: Row) -> list[Case]:
         """Return the case of a row, or one for each of its slices."""
         table = self.listing.root
-        name = row.cells.get("case_id") or _default_name(row.cells["file"])
-        find_clips = functools.partial(locate_all, cine=_extra(row, "cine"), masks=row.cells.get("mask", ""))
+        name = row.cells.get("case_id") or _make_default_name(row.cells["file"])
+        find_clips = functools.partial(
+            locate_all, cine=_get_metadata_cell(row, "cine"), masks=row.cells.get("mask", "")
+        )
         clips = [class_lists.take_listed_frames(images, row) for images in _locate(table, row, "file", find_clips)]
         cell = row.cells.get("mask", "") if self.masks else ""
         if self.needs_mask and not cell:
             self.listing.skip_unannotated(name, f"row {row.number} has no mask")
             return []
         is_healthy = cell == "none" and not (table.parent / cell).exists()
-        drawn = _locate(table, row, "mask", locate_masks) if cell and not is_healthy else None
-        counts_frames = drawn is not None and not names_its_slices(drawn)
-        where = f"{table}, row {row.number}"
-        if len(clips) > 1 and (_extra(row, "slice") or (self.points and row.cells.get("points")) or counts_frames):
+        mask_files = _locate(table, row, "mask", locate_masks) if cell and not is_healthy else None
+        masks_use_frame_order = mask_files is not None and not has_slice_positions(mask_files)
+        location = f"{table}, row {row.number}"
+        if len(clips) > 1 and (
+            _get_metadata_cell(row, "slice") or (self.points and row.cells.get("points")) or masks_use_frame_order
+        ):
             raise DataError(
-                f"{where}: the file column names {len(clips)} cines, but the row describes one slice. Say which in a "
-                f"column cine: {few([each.label for each in clips], 20)}."
-                + (f" {ONE_PHASE}" if drawn and drawn.reader == "nifti" else "")
+                f"{location}: the file column names {len(clips)} cines, but the row describes one slice. Say which in "
+                f"a column cine: {few([clip.label for clip in clips], 20)}."
+                + (f" {ONE_PHASE}" if mask_files and mask_files.reader == "nifti" else "")
             )
         cases: list[Case] = []
         for images in clips:
-            case_id = name if len(clips) == 1 and row.cells.get("case_id") else images.named(name)
+            case_id = name if len(clips) == 1 and row.cells.get("case_id") else images.format_name(name)
             try:
                 info = images.measure()
-                if drawn is not None:
-                    require_readable(drawn)
+                if mask_files is not None:
+                    require_readable(mask_files)
                 elif is_healthy:
                     image_size(images.source())
             except DataError as error:
                 self.listing.skipped[case_id] = str(error)
                 continue
-            case = _case(row, table, name, images, info, self.columns)
-            case = replace(case, case_id=case_id, streams={**case.streams, **_covariates(row, table, self.covariates)})
+            case = _make_case(row, table, name, images, info, self.columns)
+            case = replace(
+                case, case_id=case_id, streams={**case.streams, **_make_covariate_streams(row, table, self.covariates)}
+            )
             if self.points is not None:
                 case = self.points.add_to(case, row.number, images, table)
             is_reordered = list(images.stored) != sorted(images.stored)
-            if is_reordered and (case.points or row.cells.get("frame_labels") or counts_frames):
-                case = replace(case, notes=(*case.notes, _REORDERED))
-            if self.masks and drawn:
-                # Some slice must have masks: at the latest, the last one.
-                is_optional = images is not clips[-1] or any("mask" in each.streams for each in cases)
+            if is_reordered and (case.points or row.cells.get("frame_labels") or masks_use_frame_order):
+                case = replace(case, notes=(*case.notes, _REORDERED_NOTE))
+            if self.masks and mask_files:
+                # At least one slice must have masks, so they are required of the last one if no earlier one has any.
+                is_optional = images is not clips[-1] or any("mask" in earlier.streams for earlier in cases)
                 try:
-                    case = with_masks(case, drawn, self.masks, images, optional=is_optional)
+                    case = attach_masks(case, mask_files, self.masks, images, optional=is_optional)
                 except DataError as error:
                     problem = str(error).replace(str(images.origin), name) if is_pseudonym(name) else error
-                    raise DataError(f"{where}: {problem}") from None
+                    raise DataError(f"{location}: {problem}") from None
             cases.append(join_masks(case, [], self.masks) if self.masks and is_healthy else case)
         return cases
 
 
-def _extra(row: Row, column: str) -> str:
-    """The cell of a column that is kept as metadata, whether its name is in lower case or in capitals."""
+def _get_metadata_cell(row: Row, column: str) -> str:
+    """Return the cell of a metadata column, whose name may be in lower, title or upper case."""
     return row.extra.get(column) or row.extra.get(column.title()) or row.extra.get(column.upper(), "")
 
 
-def _default_name(file: str) -> str:
-    """The path without its ending, or the folder of a glob; only the last part if the path leads out of the data."""
+def _make_default_name(file: str) -> str:
+    """Return the path without its suffix, or the folder of a glob; only the last component if outside the data."""
     path = Path(file)
     path = path.parent if "*" in path.name or "?" in path.name else path.with_name(stem(path))
     return path.name if path.is_absolute() or ".." in path.parts else path.as_posix()
@@ -427,15 +464,18 @@ def _locate[T](table: Path, row: Row, column: str, find: Callable[[Path, str], T
     try:
         return find(table.parent, row.cells[column])
     except (DataError, ValueError) as error:
-        # a table that names its cases by pseudonyms keeps its paths to itself
-        why = "no clip is there" if is_pseudonym(row.cells.get("case_id", "")) else error
-        raise DataError(f"{table}, row {row.number}, column {column}: {why}. Correct the path.") from None
+        # Paths may identify patients, so they are not shown if the case ids are pseudonyms.
+        reason = "no clip is there" if is_pseudonym(row.cells.get("case_id", "")) else error
+        raise DataError(f"{table}, row {row.number}, column {column}: {reason}. Correct the path.") from None
 
 
-def _case(row: Row, table: Path, name: str, images: Media, info: CineInfo, columns: Sequence[Column]) -> Case:
-    """The case of a row, without its masks; what the table says takes precedence over the file."""
+def _make_case(
+    row: Row, table: Path, name: str, images: Media, info: CineInfo, columns: Sequence[TargetColumn]
+) -> Case:
+    """Return the case of a row, without its masks. Values in the table take precedence over the file's header."""
     cells = row.cells
-    fps, spacing = ([float(part) for part in cells.get(key, "").split()] for key in ("fps", "spacing_mm"))
+    fps = [float(value) for value in cells.get("fps", "").split()]
+    spacing = [float(value) for value in cells.get("spacing_mm", "").split()]
     targets: dict[str, Target] = {}
     frame_targets: dict[str, tuple[float, ...]] = {}
     clip = replace(info, fps=fps[0], times_s=()) if fps else info
@@ -446,11 +486,11 @@ def _case(row: Row, table: Path, name: str, images: Media, info: CineInfo, colum
         )
     whole_row = cells | row.extra
     for column in columns:
-        target, of_frames = column.read(whole_row, clip, f"{table}, row {row.number}", notes)
+        target, per_frame = column.read(whole_row, clip, f"{table}, row {row.number}", notes)
         if target is not None:
             targets[column.output.name] = target
-        if of_frames:
-            frame_targets[column.output.name] = of_frames
+        if per_frame:
+            frame_targets[column.output.name] = per_frame
     return info.case(
         case_id=name,
         group_id=cells.get("group_id") or info.patient or cells.get("study_id") or name,
@@ -469,12 +509,12 @@ def _case(row: Row, table: Path, name: str, images: Media, info: CineInfo, colum
     )
 
 
-def _covariates(row: Row, table: Path, names: Sequence[str]) -> dict[str, Source]:
+def _make_covariate_streams(row: Row, table: Path, names: Sequence[str]) -> dict[str, Source]:
     """Return a stream of one number for each covariate."""
-    found = {}
+    streams = {}
     for name in names:
         if name not in row.extra:
             raise make_column_error(table, name, "covariates", list(row.extra))
         value = float(row.extra[name] or "nan")
-        found[name] = Source(reader="", kind="numbers", options=(value,))
-    return found
+        streams[name] = Source(reader="", kind="numbers", options=(value,))
+    return streams

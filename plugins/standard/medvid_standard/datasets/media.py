@@ -1,4 +1,4 @@
-"""Videos and masks from any kind of path: a file with a clip, a folder of images, one image, or a glob."""
+"""Find the clips and masks that a path refers to: a video file, a folder of images, one image, or a glob."""
 
 import glob
 import os
@@ -12,9 +12,9 @@ from medvid.media.files import FileVersion
 from medvid.media.formats import clip_suffixes, stem
 from medvid.system.file_names import natural_key
 from medvid_core.errors import DataError, few
-from medvid_standard.datasets.clips import Media, clips_of, join_folders, list_clips, of_cine
+from medvid_standard.datasets.clips import Media, clips_of, convert_cine, join_folders, list_clips
 from medvid_standard.datasets.folders import is_fan_mask, list_files, list_folders
-from medvid_standard.datasets.frame_order import in_frame_order
+from medvid_standard.datasets.frame_order import sort_frame_paths
 from medvid_standard.datasets.listing import BESIDE_CINE
 from medvid_standard.datasets.masks.mask_files import is_one_per_frame
 from medvid_standard.datasets.recordings import drop_other_streams
@@ -22,22 +22,22 @@ from medvid_standard.formats import cines, dicom, nifti, series
 from medvid_standard.formats.detect import clip_reader, reader_by_name
 
 
-def name_in(folder: Path, media: Media) -> str:
+def get_relative_name(folder: Path, media: Media) -> str:
     """Return the path from a folder to a clip's file or folder, without ending; its own name for the folder itself."""
     if media.origin == folder:
         return folder.resolve().name if folder.name in ("", "..") else folder.name
-    inside = media.origin.relative_to(folder)
-    return (inside.with_name(stem(inside)) if media.origin in media.paths else inside).as_posix()
+    relative_path = media.origin.relative_to(folder)
+    return (relative_path.with_name(stem(relative_path)) if media.origin in media.paths else relative_path).as_posix()
 
 
 def holds_dicom_cines(folder: Path) -> bool:
-    """Whether a folder holds the DICOM frames of one cine or more, and no images."""
+    """Return whether a folder holds the DICOM frames of one cine or more, and no images."""
     clips = [] if list_files(folder, frame_files.SUFFIXES) else list_clips(folder)
     return are_dicom(clips) and any(media.origin == folder for media in clips_of(clips))
 
 
 def is_one_series(folder: Path) -> bool:
-    """Whether the first and the last clip of a folder are single DICOM frames of one series of MR or CT."""
+    """Return whether the first and the last clip of a folder are single DICOM frames of one series of MR or CT."""
     clips = list_clips(folder)
     try:
         ends = [dicom.layout(str(path)) for path in (clips[0], clips[-1])] if are_dicom(clips) else []
@@ -68,13 +68,13 @@ def locate(base: Path, text: str) -> Media:
     Raises:
         DataError: as there, or if the path holds several cines.
     """
-    found = locate_all(base, text)
-    if len(found) > 1:
+    clips = locate_all(base, text)
+    if len(clips) > 1:
         raise DataError(
-            f"{base / text} holds {len(found)} cines ({few([media.label for media in found])}), where one is needed: "
+            f"{base / text} holds {len(clips)} cines ({few([media.label for media in clips])}), where one is needed: "
             "give the files of one slice, or use predict, which takes them all"
         )
-    return found[0]
+    return clips[0]
 
 
 def locate_all(base: Path, text: str, cine: str = "", *, masks: str = "") -> list[Media]:
@@ -92,73 +92,80 @@ def locate_all(base: Path, text: str, cine: str = "", *, masks: str = "") -> lis
         DataError: if nothing exists there, it is none of these, or it has no such cine.
     """
     if (anchor := re.fullmatch(r"frame-([0-9]{1,9})(?:-up-([0-9]{1,2}))?", cine)) and (base / text).is_file():
-        return [_holding(base / text, int(anchor[1]) - 1, int(anchor[2] or 0))]
-    found = _at(base, text, masks)
-    if not cine or len(found) == 1:
-        return found
-    if chosen := [media for media in found if media.label == cine.lower()]:
-        return chosen
-    raise DataError(f"{base / text} has no cine {cine!r}, but {few([media.label for media in found], 20)}")
+        return [_find_cine_with_frame(base / text, int(anchor[1]) - 1, int(anchor[2] or 0))]
+    clips = _find_clips_at(base, text, masks)
+    if not cine or len(clips) == 1:
+        return clips
+    if matches := [media for media in clips if media.label == cine.lower()]:
+        return matches
+    raise DataError(f"{base / text} has no cine {cine!r}, but {few([media.label for media in clips], 20)}")
 
 
-def _at(base: Path, text: str, masks: str) -> list[Media]:
+def _find_clips_at(base: Path, text: str, masks: str) -> list[Media]:
     path = base / text
     if reader_by_name(text) == "video" and os.path.isfile(path):  # a manifest may list a million
         return [Media("video", (path,))]
     if path.is_dir():
         images = list_files(path, frame_files.SUFFIXES)
         if masks and (base / masks).parent == path:
-            drawn = {base / masks, *(base / name for name in glob.glob(masks, root_dir=base))}
-            images = in_frame_order([image for image in images if image not in drawn])
+            mask_files = {base / masks, *(base / name for name in glob.glob(masks, root_dir=base))}
+            images = sort_frame_paths([image for image in images if image not in mask_files])
         if images:
             return [Media("frames", tuple(drop_other_streams(images)))]
-        clips = list_clips(path) or [clip for inside in list_folders(path) for clip in list_clips(inside)]
+        clips = list_clips(path) or [clip for subfolder in list_folders(path) for clip in list_clips(subfolder)]
         if not clips:
             raise DataError(f"the folder {path} holds no images ({', '.join(frame_files.SUFFIXES)})")
-        if found := _of_dicom(clips):
-            return found
+        if dicom_clips := _group_dicom_files(clips):
+            return dicom_clips
         first = clips[0].relative_to(path).as_posix()
         raise DataError(f"the folder {path} holds no images, but {len(clips)} file(s) of clips: name {first} itself")
     if path.is_file():
-        return _of_files([path])
+        return _group_files([path])
     if not glob.has_magic(text):
         raise DataError(f"there is no file or folder {path}")
     paths = [base / name for name in sorted(glob.glob(text, root_dir=base), key=natural_key)]
     if not paths:
         raise DataError(f"no file matches {path}")
-    return _of_files([path for path in paths if path.is_file() and not is_fan_mask(path)])
+    return _group_files([path for path in paths if path.is_file() and not is_fan_mask(path)])
 
 
-_FOLDERS: dict[tuple[Path, bool], tuple[int, dict[tuple[Path, int], tuple[Media, list[FileVersion]]]]] = {}
-"""Folder, and whether with subfolders → when it was changed, and the cine of each stored frame with the versions of
-its files. A flat export has thousands of cines, and is listed once for all."""
+_CINE_CACHE: dict[tuple[Path, bool], tuple[int, dict[tuple[Path, int], tuple[Media, list[FileVersion]]]]] = {}
+"""(folder, includes subfolders) → (modification time, {(file, frame index) → (cine, versions of its files)}).
+
+A flat DICOM export has thousands of cines in one folder, which the cache lets us scan only once.
+"""
 
 
-def _holding(file: Path, stored: int, up: int) -> Media:
-    """Return the cine that holds a stored frame of a file; see `locate_all` for ``up``."""
+def _find_cine_with_frame(file: Path, stored: int, up: int) -> Media:
+    """Return the cine that contains frame ``stored`` of a DICOM file, searching from ``up`` folders above it."""
     folder = file.parents[min(up, len(file.parents) - 1)]
-    key, version = (file, stored), folder.stat().st_mtime_ns
-    listed, known = _FOLDERS.get((folder, up > 0), (0, {}))
-    if listed != version or key not in known or known[key][1] != _versions(known[key][0]):
-        known = {}
-        folders = [Path(inside) for inside, _, _ in os.walk(folder)] if up else [folder]
-        for media in join_folders([media for inside in folders for media in clips_of(list_clips(inside))]):
-            whole = range(len(dicom.layout(str(media.paths[0])))) if _is_laid_out(media) else ()
-            frames = [(media.paths[0], number) for number in whole]
+    key = (file, stored)
+    version = folder.stat().st_mtime_ns
+    cached_version, cine_by_frame = _CINE_CACHE.get((folder, up > 0), (0, {}))
+    if (
+        cached_version != version
+        or key not in cine_by_frame
+        or cine_by_frame[key][1] != _get_file_versions(cine_by_frame[key][0])
+    ):
+        cine_by_frame = {}
+        folders = [Path(subfolder) for subfolder, _, _ in os.walk(folder)] if up else [folder]
+        for media in join_folders([media for subfolder in folders for media in clips_of(list_clips(subfolder))]):
+            frame_indices = range(len(dicom.layout(str(media.paths[0])))) if _has_frame_layout(media) else ()
+            frames = [(media.paths[0], number) for number in frame_indices]
             frames += zip(media.paths, media.stored or (0,) * len(media.paths), strict=True)
-            known.update(dict.fromkeys(frames, (replace(media, label=""), _versions(media))))
-        _FOLDERS[folder, up > 0] = version, known
-    if key not in known:
+            cine_by_frame.update(dict.fromkeys(frames, (replace(media, label=""), _get_file_versions(media))))
+        _CINE_CACHE[folder, up > 0] = version, cine_by_frame
+    if key not in cine_by_frame:
         raise DataError(f"no cine holds frame {stored + 1} of {file}")
-    return known[key][0]
+    return cine_by_frame[key][0]
 
 
-def _versions(media: Media) -> list[FileVersion]:
+def _get_file_versions(media: Media) -> list[FileVersion]:
     return [FileVersion.require(str(path), "file") for path in dict.fromkeys(media.paths)]
 
 
-def _is_laid_out(media: Media) -> bool:
-    """Whether this is a whole DICOM file whose header describes each of its frames."""
+def _has_frame_layout(media: Media) -> bool:
+    """Return whether this is a whole DICOM file whose header describes each of its frames."""
     try:
         return media.reader == "dicom" and bool(dicom.layout(str(media.paths[0])))
     except DataError:
@@ -166,29 +173,29 @@ def _is_laid_out(media: Media) -> bool:
 
 
 def are_dicom(paths: list[Path]) -> bool:
-    """Whether these are several DICOM files."""
+    """Return whether these are several DICOM files."""
     return len(paths) > 1 and all(clip_reader(path) == "dicom" for path in paths)
 
 
-def _of_dicom(paths: list[Path]) -> list[Media]:
-    """Return the cines of files that were named as a whole; none if one of the files is a video of another kind."""
+def _group_dicom_files(paths: list[Path]) -> list[Media]:
+    """Group DICOM files that were given together into cines; empty if one of them is a video of another kind."""
     if any(clip_reader(path) != "dicom" for path in paths):
         return []
-    arranged, others = series.arrange(paths, together=True)
-    if any(map(_is_video, others)):
+    arranged, other_files = series.arrange(paths, together=True)
+    if any(map(_is_video, other_files)):
         return []
-    found = [of_cine(cine) for cine in arranged if cine.fault not in (cines.SINGLE, cines.VOLUME)]
-    if not found and len(arranged) > 1 and all(cine.fault == cines.SINGLE for cine in arranged):
+    clips = [convert_cine(cine) for cine in arranged if cine.fault not in (cines.SINGLE, cines.VOLUME)]
+    if not clips and len(arranged) > 1 and all(cine.fault == cines.SINGLE for cine in arranged):
         return [Media(series.READER, tuple(paths), fault=cines.UNRELATED)]
-    if not found:
-        return [replace(of_cine(cine), label="") for cine in arranged if cine.fault == cines.VOLUME][:1]
-    only_masks = all(dicom.is_segmentation(str(path)) for path in others)
-    unused = (BESIDE_CINE,) if not only_masks or len(found) < len(arranged) else ()
-    return [replace(media, notes=(*media.notes, *unused)) for media in found]
+    if not clips:
+        return [replace(convert_cine(cine), label="") for cine in arranged if cine.fault == cines.VOLUME][:1]
+    only_masks = all(dicom.is_segmentation(str(path)) for path in other_files)
+    notes = (BESIDE_CINE,) if not only_masks or len(clips) < len(arranged) else ()
+    return [replace(media, notes=(*media.notes, *notes)) for media in clips]
 
 
 def _is_video(path: Path) -> bool:
-    """Whether a DICOM file is readable, and no segmentation."""
+    """Return whether a DICOM file is readable, and no segmentation."""
     try:
         dicom.probe(str(path))
     except DataError:
@@ -199,22 +206,24 @@ def _is_video(path: Path) -> bool:
 def locate_masks(base: Path, text: str) -> Media:
     """Find masks as `locate` does; a folder or glob may also hold several Segmentations or NIfTI masks of a clip."""
     path = base / text
-    globbed = not path.exists() and glob.has_magic(text)
-    files = [base / name for name in sorted(glob.glob(text, root_dir=base), key=natural_key)] if globbed else []
-    files = (list_clips(path) or list_clips(path, volumes=True)) if path.is_dir() else files
+    files = []
+    if path.is_dir():
+        files = list_clips(path) or list_clips(path, volumes=True)
+    elif not path.exists() and glob.has_magic(text):
+        files = [base / name for name in sorted(glob.glob(text, root_dir=base), key=natural_key)]
     if files and all(clip_reader(file) == "dicom" and dicom.is_segmentation(str(file)) for file in files):
         return Media("dicom", tuple(files))
     files = [path] if path.is_file() else files
     beside_images = path.is_dir() and list_files(path, frame_files.SUFFIXES)
     if files and not beside_images and all(reader_by_name(file.name) == "nifti" for file in files):
         return Media("nifti", tuple(files))
-    return locate(
-        base, str(Path(text, files[0].name)) if path.is_dir() and len(files) == 1 and not beside_images else text
-    )
+    if path.is_dir() and len(files) == 1 and not beside_images:
+        return locate(base, str(Path(text, files[0].name)))
+    return locate(base, text)
 
 
-def names_its_slices(masks: Media) -> bool:
-    """Whether masks say themselves to which slice each belongs, so that one file can serve a whole stack."""
+def has_slice_positions(masks: Media) -> bool:
+    """Return whether mask files record the slice of each mask, so that one file can serve a whole stack."""
     if masks.reader != "nifti":
         return masks.reader == "dicom" and dicom.is_segmentation(str(masks.paths[0]))
     try:
@@ -226,17 +235,17 @@ def names_its_slices(masks: Media) -> bool:
     return layout.shape[3] > 1 or is_one_per_frame(masks)
 
 
-def _of_files(paths: list[Path]) -> list[Media]:
-    """Accept images, exactly one file with a clip, or DICOM frames."""
+def _group_files(paths: list[Path]) -> list[Media]:
+    """Return the clips in these files, which must be images, exactly one file with a clip, or DICOM frames."""
     if len(paths) == 1 and clip_reader(paths[0]):
         return clips_of(paths)
     if paths and {path.suffix.lower() for path in paths} <= set(frame_files.SUFFIXES):
-        return [Media("frames", tuple(in_frame_order(paths)))]
-    if found := _of_dicom(paths):
-        return found
+        return [Media("frames", tuple(sort_frame_paths(paths)))]
+    if dicom_clips := _group_dicom_files(paths):
+        return dicom_clips
     if len(paths) == 1:
-        known = ", ".join((*clip_suffixes(), *frame_files.SUFFIXES))
-        raise DataError(f"{paths[0]} is of unknown type (known endings: {known})")
+        suffixes = ", ".join((*clip_suffixes(), *frame_files.SUFFIXES))
+        raise DataError(f"{paths[0]} is of unknown type (known endings: {suffixes})")
     raise DataError(
         f"{len(paths)} files are named, and not all of them are images or frames of a cine "
         f"(first: {', '.join(map(str, paths[:1]))})"

@@ -1,4 +1,4 @@
-"""The words in the names of files and folders."""
+"""Split the names of files and folders into words, for heuristics such as recognising masks."""
 
 import re
 
@@ -14,5 +14,5 @@ def split_words(name: str) -> Words:
 
 
 def has_mask_word(name: str) -> bool:
-    """Whether a word of a name means mask."""
+    """Return whether a word of a name means mask."""
     return any(map(MASK_WORD.fullmatch, split_words(name)))

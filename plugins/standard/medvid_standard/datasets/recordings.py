@@ -1,8 +1,9 @@
-"""The one rule by which every layout tells the recordings in a folder of frames apart.
+"""Detect separate recordings in one folder of frame files. All layouts use this heuristic.
 
-A file's name consists of a frame number and the rest, which names its series: ``a9_0001`` is frame 1 of ``a9``.
+A file name consists of a frame number and a remainder, the name of its *series*: ``a9_0001`` is frame 1 of ``a9``.
+Several series may be separate recordings, or one recording, or auxiliary *streams* such as optical flow:
 
-| series | are |
+| file names | interpretation |
 | --- | --- |
 | ``a9_1 a9_2 a10_1 a10_2``, ``left_1 left_2 right_1 right_2`` | recordings: each counts its own frames |
 | ``part1_1 part1_2 part2_3 part2_4`` | one recording: the count runs on |
@@ -12,7 +13,8 @@ A file's name consists of a frame number and the rest, which names its series: `
 | ``scan_1 scan_2 scan_flow_1 scan_flow_2`` | recordings, if the second shows colour Doppler or has another length |
 | ``img_1 img_2 other_1 other_2`` | unclear. They stay together, and `order_notes` refuses them |
 
-A folder that stands for a class or a split is no video. There, `group_series` makes each series a clip.
+A folder that represents a class or a split is a *collection*, not a video. There, `group_series` makes each series a
+clip.
 """
 
 import itertools
@@ -26,7 +28,7 @@ from typing import NamedTuple
 
 from medvid.audience import for_commands
 from medvid.media.whole_folders import are_folders_kept
-from medvid_standard.datasets.frame_content import are_deep, are_grey, are_mid_grey, show_colour_flow
+from medvid_standard.datasets.frame_content import are_colour_doppler, are_grey, are_mid_grey, have_high_bit_depth
 from medvid_standard.datasets.frame_order import CLOCK
 from medvid_standard.datasets.name_words import Words, has_mask_word, split_words
 from medvid_standard.datasets.timed_frames import POSSIBLE_CLOCK, UnclearTimesError, find_timed_videos
@@ -44,12 +46,12 @@ _MINUTES_AND_SECONDS = re.compile(r"[0-9]m(in)?[-_ ]?[0-5]?[0-9]s(ec)?(?![a-z])"
 _FRACTION_WIDTHS = ({3}, {6}, {9})
 """The digits of milliseconds, microseconds and nanoseconds, which need no decimal point before them."""
 _LAST_SECOND = 59
-_LEAST_BASE = 10
-"""A place of a clock counts at least so many values before the next place rises."""
+_MIN_CLOCK_BASE = 10
+"""A field of a clock, such as the seconds, runs through at least this many values before it carries over."""
 
 
 class _Series(NamedTuple):
-    """The files that are named alike but for their frame numbers, and these numbers."""
+    """Files whose names differ only in the frame number, and these numbers."""
 
     name: str
     paths: list[Path]
@@ -64,29 +66,32 @@ class _Series(NamedTuple):
 def drop_other_streams(paths: Sequence[Path]) -> list[Path]:
     """Return the images of a folder without the optical flow or depth maps that lie beside their frames.
 
-    A word such as ``flow`` is not enough: the files must also be unfit as frames.
+    A word such as ``flow`` in the name is not enough: the pixels must also rule out that the files are frames.
     """
     if are_folders_kept():
         return list(paths)
     series = []
-    with suppress(UnclearTimesError):  # `find_recordings` refuses them
+    with suppress(UnclearTimesError):  # `find_recordings` raises it later
         series = _list_series(paths)
-    by_words = {one.words: one for one in series}
+    by_words = {member.words: member for member in series}
     streams_of: dict[str, list[_Series]] = {}
     for stream in series:
-        frames = by_words.get(_strip_streams(stream.words), stream)
-        if frames.words != stream.words and _show_same_moments(stream, frames):
+        frames = by_words.get(_strip_stream_words(stream.words), stream)
+        if frames.words != stream.words and _cover_same_frames(stream, frames):
             streams_of.setdefault(frames.name, []).append(stream)
-    others: set[Path] = set()
+    auxiliary_files: set[Path] = set()
     for streams in streams_of.values():
-        for stream in (*_find_optical_flow(streams), *(stream for stream in streams if are_deep(stream.paths))):
-            others.update(stream.paths)
-    return [path for path in paths if path not in others]
+        for stream in (
+            *_find_optical_flow(streams),
+            *(stream for stream in streams if have_high_bit_depth(stream.paths)),
+        ):
+            auxiliary_files.update(stream.paths)
+    return [path for path in paths if path not in auxiliary_files]
 
 
-def _show_same_moments(stream: _Series, frames: _Series) -> bool:
-    shared = len({*stream.numbers} & {*frames.numbers})
-    return shared >= max(2, len(stream.numbers) - 1)  # flow may count from 0
+def _cover_same_frames(stream: _Series, frames: _Series) -> bool:
+    num_common = len({*stream.numbers} & {*frames.numbers})
+    return num_common >= max(2, len(stream.numbers) - 1)  # flow may count from 0
 
 
 def _find_optical_flow(streams: Sequence[_Series]) -> list[_Series]:
@@ -104,7 +109,7 @@ def _is_named_flow(series: _Series) -> bool:
 
 
 def find_recordings(paths: Sequence[Path], is_collection: bool = False) -> dict[str, list[Path]]:
-    """Return the frames of each recording by the name of its series; of a single one, under the empty name.
+    """Return the frames of each recording by the name of its series. A single recording has the empty name.
 
     Args:
         paths: the images of one folder, in their order.
@@ -124,7 +129,7 @@ def find_recordings(paths: Sequence[Path], is_collection: bool = False) -> dict[
             raise
         advice = for_commands(" To train on each folder as one video, set split.keep_folders=true.")
         raise UnclearTimesError(f"{error}{advice}") from None
-    groups = {one.name: one.paths for one in series}
+    groups = {member.name: member.paths for member in series}
     return groups if _have_several_frames(groups) and _are_recordings(series, is_collection) else {"": list(paths)}
 
 
@@ -139,7 +144,7 @@ def group_series(paths: Sequence[Path], parsed_names: Mapping[Path, str] | None 
         UnclearTimesError: see `find_timed_videos`.
     """
     name_of = {path: parsed_names[path] if parsed_names else _LAST_NUMBER.sub("", path.stem) for path in paths}
-    ignores_times = parsed_names and are_folders_kept()  # stored runs know each second of an export as a case
+    ignores_times = parsed_names and are_folders_kept()  # in stored runs, each second of an export is a case
     timed = {} if ignores_times else find_timed_videos(paths)
     name_of |= {path: name for name, frames in timed.items() for path in frames}
     groups: dict[str, list[Path]] = {}
@@ -149,33 +154,33 @@ def group_series(paths: Sequence[Path], parsed_names: Mapping[Path, str] | None 
 
 
 def are_named_videos(groups: Mapping[str, Sequence[Path]]) -> bool:
-    """Whether the series of a collection have names of videos, such as ``P01``, but not ``12-30`` or ``t1``."""
+    """Return whether the series of a collection have names of videos, such as ``P01``, but not ``12-30`` or ``t1``."""
     return _have_several_frames(groups) and not any(map(_TIME_OR_DATE.fullmatch, groups))
 
 
 def _have_several_frames(groups: Mapping[str, Sequence[Path]]) -> bool:
-    """Whether there are several series, of two files or more on average."""
+    """Return whether there are several series, of two files or more on average."""
     return 1 < len(groups) <= sum(map(len, groups.values())) / 2
 
 
 def _list_series(paths: Sequence[Path]) -> list[_Series]:
-    """Group files by their names without the frame number. Nothing if one has no number, or all are one series."""
+    """Group files by their names without the frame number. Empty if one has no number, or all are one series."""
     stems = [path.stem for path in paths]
     if len({_LAST_DIGITS.sub("", stem) for stem in stems}) < 2 or len(set(map(os.path.dirname, paths))) > 1:
         return []
     rows = [_NUMBER.split(stem) for stem in stems]  # text, number, text, …
-    place = _find_frame_number(rows)
-    if place is None or _are_parts_of_seconds(rows, place):
+    position = _find_frame_number(rows)
+    if position is None or _are_fractions_of_seconds(rows, position):
         return []
-    number_of = {path: int(row[place]) for path, row in zip(paths, rows, strict=True)}
+    number_of = {path: int(row[position]) for path, row in zip(paths, rows, strict=True)}
     groups: dict[str, list[Path]] = {}
-    if place == -2 and (not any(row[-1] for row in rows) or _are_all_timed(paths)):
+    if position == -2 and (not any(row[-1] for row in rows) or _are_all_timed(paths)):
         groups = group_series(paths)
     else:
         for path, row in zip(paths, rows, strict=True):
-            around = ("".join(row[:place]).rstrip(_SEPARATORS), "".join(row[place + 1 :]).lstrip(_SEPARATORS))
+            around = ("".join(row[:position]).rstrip(_SEPARATORS), "".join(row[position + 1 :]).lstrip(_SEPARATORS))
             groups.setdefault("_".join(filter(None, around)), []).append(path)
-    return [_Series(name, own, [number_of[path] for path in own]) for name, own in groups.items()]
+    return [_Series(name, files, [number_of[path] for path in files]) for name, files in groups.items()]
 
 
 def _are_all_timed(paths: Sequence[Path]) -> bool:
@@ -184,107 +189,130 @@ def _are_all_timed(paths: Sequence[Path]) -> bool:
 
 
 def _find_frame_number(rows: Sequence[Sequence[str]]) -> int | None:
-    """Return the index, from the end, of the last number that varies; in ``frame7_cam2``, of the one before it."""
-    shared = range(-2, -1 - min(map(len, rows)), -2)
-    counts = {place: len({int(row[place]) for row in rows}) for place in shared}
-    varying = [place for place in shared if counts[place] > 1]
+    """Return the negative index of the frame number in names that are split into text and numbers.
+
+    It is the last number that varies, except in names like ``frame7_cam2``, where it is the one before.
+    """
+    positions = range(-2, -1 - min(map(len, rows)), -2)
+    counts = {position: len({int(row[position]) for row in rows}) for position in positions}
+    varying = [position for position in positions if counts[position] > 1]
     if len(varying) > 1:
         last, earlier = varying[:2]
-        is_frame = not _names_something(rows[0][earlier - 1]) and counts[earlier] > counts[last]
-        if is_frame and _names_something(rows[0][last - 1]):
+        is_frame = not _ends_in_identifier(rows[0][earlier - 1]) and counts[earlier] > counts[last]
+        if is_frame and _ends_in_identifier(rows[0][last - 1]):
             return earlier
     return varying[0] if varying else None
 
 
-def _are_parts_of_seconds(rows: Sequence[Sequence[str]], place: int) -> bool:
-    """Whether the numbers at a place are fractions, which keep their pace when the number before them rises."""
+def _are_fractions_of_seconds(rows: Sequence[Sequence[str]], position: int) -> bool:
+    """Return whether the numbers at a position are decimal fractions: the step stays the same across each carry."""
     if len({tuple(row[::2]) for row in rows}) > 1:
         return False
-    if rows[0][place - 1] not in (".", ",") and {len(row[place]) for row in rows} not in _FRACTION_WIDTHS:
+    if rows[0][position - 1] not in (".", ",") and {len(row[position]) for row in rows} not in _FRACTION_WIDTHS:
         return False
     steps = list[float]()
     carries = list[float]()
     for earlier, later in itertools.pairwise(rows):
-        step = float(f"0.{later[place]}") - float(f"0.{earlier[place]}")
-        if earlier[:place] == later[:place]:
+        step = float(f"0.{later[position]}") - float(f"0.{earlier[position]}")
+        if earlier[:position] == later[:position]:
             steps.append(step)
         else:
             carries.append(1 + step)
     return bool(steps and carries) and min(steps) > 0 and statistics.median(carries) < 1.5 * statistics.median(steps)
 
 
-def _names_something(text: str) -> bool:
+def _ends_in_identifier(text: str) -> bool:
     """Whether the text before a number ends in a word such as ``cam`` or ``a``, which means neither frame nor time."""
     word = (split_words(text) or ("",))[-1]
     return word.isalpha() and not (_FRAME_WORD.fullmatch(word) or _TIME_WORD.fullmatch(word))
 
 
 def _are_recordings(series: Sequence[_Series], is_collection: bool) -> bool:
-    are_numbered = all(_NUMBER.search(one.name) for one in series)
+    """Return whether several series are separate recordings, and not the segments or streams of a single one."""
+    are_numbered = all(_NUMBER.search(member.name) for member in series)
     if are_numbered and _is_clock(series, is_collection):
         return False
-    is_frame_last = all(one.paths[0].stem.startswith(one.name) for one in series)  # else a tag of the frame may follow
+    is_frame_last = all(
+        member.paths[0].stem.startswith(member.name) for member in series
+    )  # else a tag of the frame may follow
     if are_numbered and is_collection and is_frame_last:
         return True
-    has_lone_file = min(len(one.paths) for one in series) == 1
-    are_named_alike = are_numbered and len({_NUMBER.sub("#", one.name) for one in series}) == 1
+    has_lone_file = min(len(member.paths) for member in series) == 1
+    are_named_alike = are_numbered and len({_NUMBER.sub("#", member.name) for member in series}) == 1
     if _may_hold_streams(series) or (has_lone_file and not are_named_alike):  # it may be a copy, or no frame
         return False
-    numbers = [number for one in series for number in one.numbers]
+    numbers = [number for member in series for number in member.numbers]
     return len(set(numbers)) < len(numbers) or (are_numbered and _has_pauses(series))
 
 
 def _may_hold_streams(series: Sequence[_Series]) -> bool:
-    """Whether the names allow that two series show the same moments, as frames and their masks do."""
-    by_words = {one.words: one for one in series}
-    names = [one.words for one in series if not _is_colour_flow(one, by_words)]
-    if len({has_mask_word(one.name) for one in series}) > 1 or _has_extension(names):
+    """Return whether the names suggest that two series belong to the same frames, as images and their masks do."""
+    by_words = {member.words: member for member in series}
+    names = [member.words for member in series if not _is_colour_flow(member, by_words)]
+    if len({has_mask_word(member.name) for member in series}) > 1 or _has_extended_name(names):
         return True
-    return len(set(map(_strip_streams, names))) < len(names)
+    return len(set(map(_strip_stream_words, names))) < len(names)
 
 
 def _is_colour_flow(series: _Series, by_words: Mapping[Words, _Series]) -> bool:
-    """Whether a series that is named like the flow of another one is a recording of its own."""
+    """Return whether a series named like another one plus "flow" is a separate Doppler recording, not optical flow."""
     frames = by_words.get(tuple(word for word in series.words if word != "flow"), series)
     if frames.words == series.words:
         return False
-    return abs(len(series.paths) - len(frames.paths)) > 1 or show_colour_flow(series.paths)
+    return abs(len(series.paths) - len(frames.paths)) > 1 or are_colour_doppler(series.paths)
 
 
-def _has_extension(names: Sequence[Words]) -> bool:
-    """Whether one name is another with further words, as that of a stream is."""
-    known = set(names)
-    parts = (part for name in names for end in range(len(name)) for part in (name[:end], name[len(name) - end :]))
-    return any(part in known for part in parts)
+def _has_extended_name(names: Sequence[Words]) -> bool:
+    """Return whether one name is another with further words, as that of a stream is."""
+    all_names = set(names)
+    for name in names:
+        for length in range(len(name)):
+            prefix = name[:length]
+            suffix = name[len(name) - length :]
+            if prefix in all_names or suffix in all_names:
+                return True
+    return False
 
 
-def _strip_streams(name: Words) -> Words:
+def _strip_stream_words(name: Words) -> Words:
     return tuple(word for word in name if not _STREAM_WORD.fullmatch(word))
 
 
 def _is_clock(series: Sequence[_Series], is_collection: bool) -> bool:
-    """Whether the names of numbered series differ only in a higher place of a clock."""
-    first, second = (_NUMBER.split(one.name) for one in series[:2])
-    place = next((place for place, pair in enumerate(zip(first, second, strict=False)) if pair[0] != pair[1]), 0)
-    if place % 2 == 0:  # they differ in a word
+    """Return whether numbered series are one recording, because their numbers are the minutes or hours of a clock."""
+    first = _NUMBER.split(series[0].name)  # text, number, text, …
+    second = _NUMBER.split(series[1].name)
+    differing = (index for index, pair in enumerate(zip(first, second, strict=False)) if pair[0] != pair[1])
+    position = next(differing, 0)
+    if position % 2 == 0:  # they differ in a word
         return False
-    unit = (split_words(first[place + 1]) or ("",))[0]
-    if _names_something(first[place - 1]):
+    unit = (split_words(first[position + 1]) or ("",))[0]
+    if _ends_in_identifier(first[position - 1]):
         seconds = _MINUTES_AND_SECONDS.search(series[0].paths[0].stem)
-        return bool(seconds and seconds.start() < len("".join(first[: place + 1])))
-    ends_in_clock = all((clock := CLOCK.search(one.paths[0].stem)) and clock.end() > len(one.name) for one in series)
-    if ends_in_clock or (_TIME_WORD.fullmatch(unit) and first[place + 1][0].isalpha()):
+        return bool(seconds and seconds.start() < len("".join(first[: position + 1])))
+    has_time_unit = _TIME_WORD.fullmatch(unit) and first[position + 1][0].isalpha()
+    if has_time_unit or all(map(_ends_in_clock, series)):
         return True
-    starts = [one.numbers[0] for one in series]
-    ends = [one.numbers[-1] for one in series]
-    # Unlike recordings, the places of a clock are all full, except the first and the last.
-    carries = len(set(ends[:-1])) == 1 and ends[-1] <= ends[0] and set(starts[1:]) == {0} and ends[0] + 1 >= _LEAST_BASE
-    is_judged = POSSIBLE_CLOCK.fullmatch(series[0].paths[-1].stem) and ends[0] == _LAST_SECOND  # and found to have cuts
-    return not is_collection and ((carries and not is_judged) or len(set(starts)) > 1)
+    starts = [member.numbers[0] for member in series]
+    ends = [member.numbers[-1] for member in series]
+    # Unlike recordings, the minutes of a clock are all complete, except the first and the last.
+    are_complete = len(set(ends[:-1])) == 1 and ends[-1] <= ends[0] and set(starts[1:]) == {0}
+    carries_over = are_complete and ends[0] + 1 >= _MIN_CLOCK_BASE
+    # `find_timed_videos` has already examined such names, and has found scene cuts between the series.
+    has_known_cuts = POSSIBLE_CLOCK.fullmatch(series[0].paths[-1].stem) and ends[0] == _LAST_SECOND
+    return not is_collection and ((carries_over and not has_known_cuts) or len(set(starts)) > 1)
+
+
+def _ends_in_clock(series: _Series) -> bool:
+    """Return whether the frame number of a series is the last field of a time of day."""
+    clock = CLOCK.search(series.paths[0].stem)
+    return clock is not None and clock.end() > len(series.name)
 
 
 def _has_pauses(series: Sequence[_Series]) -> bool:
-    """Whether the series follow each other, with numbers missing between them."""
-    step = statistics.median(later - earlier for one in series for earlier, later in itertools.pairwise(one.numbers))
-    ordered = sorted(series, key=lambda one: one.numbers[0])
+    """Return whether the series follow each other, with numbers missing between them."""
+    step = statistics.median(
+        later - earlier for member in series for earlier, later in itertools.pairwise(member.numbers)
+    )
+    ordered = sorted(series, key=lambda member: member.numbers[0])
     return all(later.numbers[0] - earlier.numbers[-1] > 2 * step for earlier, later in itertools.pairwise(ordered))

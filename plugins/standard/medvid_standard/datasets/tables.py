@@ -33,7 +33,7 @@ def read_table(
         path: the file.
         columns: names of required columns, in lower case.
         optional: names of other columns that are used.
-        notes: a list to which the reader's remarks are added.
+        notes: a list to which the reader's warnings are appended.
 
     Raises:
         DataError: the file is missing, is no table, or lacks a column; or such a quantity is unreadable.
@@ -41,7 +41,7 @@ def read_table(
     table = open_table(path, columns, optional)
     quantities = {name for name in table.found if quantity(name)}
     with_commas = {name for _, row in table.rows for name, cell in row.items() if "," in cell}
-    # All columns are read before any is rewritten: each may need the others to tell which mark is the decimal one.
+    # Read all columns before rewriting any: a column may need the others to determine the decimal separator.
     values = {name: _read_quantity(table, name) for name in sorted(quantities)}
     values |= {name: _read_if_numeric(table, name) for name in with_commas - quantities}
     for name, column in values.items():
@@ -56,32 +56,32 @@ def read_table(
 
 
 def _read_quantity(table: Table, name: str) -> dict[int, float]:
-    """Return the possible values of a well-known quantity, by row."""
+    """Return the values of a well-known quantity by row number, without the impossible ones."""
     column = table.column(name)
     return checked(column, column.numbers(), quantity(name))
 
 
 def _read_if_numeric(table: Table, name: str) -> dict[int, float]:
-    """Return the numbers of a column by row; none if it holds anything else, which `read_number` would name."""
-    column = replace(table.column(name), notes=[])  # it may be unused, so nothing is said about it
+    """Return the numbers of a column by row; empty if it holds anything else, which `read_number` reports."""
+    column = replace(table.column(name), notes=[])  # the column may be unused, so its notes are discarded
     try:
         return column.numbers()
     except DataError:
         return {}
 
 
-def read_number(row: Mapping[str, str], column: str, where: str) -> float | None:
+def read_number(row: Mapping[str, str], column: str, location: str) -> float | None:
     """Return the number in a cell, None if it is unknown or missing. `TableColumn.numbers` reads a whole column.
 
     Raises:
-        DataError: the cell holds anything else. The text begins with ``where``.
+        DataError: the cell holds anything else. The text begins with ``location``.
     """
     text = row.get(column, "")
     if text in UNKNOWN:
         return None
     if _PLAIN_NUMBER.fullmatch(text):  # most cells, and much faster than `parse`
         return float(text)
-    fault = f"{where}, column {column}: {text[:SHOWN]!r} is not a number."
+    fault = f"{location}, column {column}: {text[:SHOWN]!r} is not a number."
     number = parse(text)
     if number is None:
         raise DataError(f"{fault} {why_not(text)}")

@@ -1,4 +1,7 @@
-"""Recognise frames that are named by their times, so that no video is divided at each second or minute."""
+"""Recognise frame files that are named by timestamps, such as ``echo_1.04s`` or ``echo_01m59s``.
+
+Without this, each second or minute of one video would be taken for a separate recording.
+"""
 
 import itertools
 import re
@@ -10,17 +13,17 @@ from pathlib import Path
 from medvid.media.whole_folders import are_folders_kept
 from medvid_core.errors import DataError
 from medvid_standard.datasets.frame_content import find_cuts
-from medvid_standard.datasets.frame_order import in_frame_order
+from medvid_standard.datasets.frame_order import sort_frame_paths
 
 _SECONDS = re.compile(r"(.*?)[-_ ]*([0-9]+)[.,]([0-9]+)s?")
 _TIME_ENDING = re.compile(r"([.,][0-9]+|(?<![0-9])[0-5][0-9])(s|sec)?$", re.IGNORECASE)
-_SIXTIETHS = r"(?P<seconds>[0-5][0-9])"
+_SECONDS_FIELD = r"(?P<seconds>[0-5][0-9])"
 _NAME = r"(?P<name>.*?)[-_. ]*"
 _CERTAIN_CLOCKS = (
-    re.compile(rf"{_NAME}(?P<minutes>[0-9]+)m(in)?[-_ ]?{_SIXTIETHS}(s|sec)", re.IGNORECASE),
-    re.compile(rf"{_NAME}(?<![^\W_])(?P<hours>[012]?[0-9])([-_.:])(?P<minutes>[0-5][0-9])\3{_SIXTIETHS}"),
+    re.compile(rf"{_NAME}(?P<minutes>[0-9]+)m(in)?[-_ ]?{_SECONDS_FIELD}(s|sec)", re.IGNORECASE),
+    re.compile(rf"{_NAME}(?<![^\W_])(?P<hours>[012]?[0-9])([-_.:])(?P<minutes>[0-5][0-9])\3{_SECONDS_FIELD}"),
 )
-POSSIBLE_CLOCK = re.compile(rf"{_NAME}(?<![^\W_])(?P<minutes>[0-9]{{1,3}})[-_.: ]{_SIXTIETHS}")
+POSSIBLE_CLOCK = re.compile(rf"{_NAME}(?<![^\W_])(?P<minutes>[0-9]{{1,3}})[-_.: ]{_SECONDS_FIELD}")
 """Also fits ``case_01_59``, frame 59 of a recording. In ``case01_59``, the number belongs to the word."""
 _MINUTE_S = 60
 
@@ -28,11 +31,11 @@ _Matches = dict[Path, re.Match[str]]
 
 
 class UnclearTimesError(DataError):
-    """The names of frames may be the times of one video, or the numbers of several."""
+    """File names may be either the timestamps of one video or the frame numbers of several."""
 
 
 def find_timed_videos(paths: Sequence[Path]) -> dict[str, list[Path]]:
-    """Return the frames whose names end in a time, in their order, by what stands before the time.
+    """Return the sorted frames whose names end in a timestamp, grouped by the text before it.
 
     Args:
         paths: the images of one folder, in their order.
@@ -46,15 +49,17 @@ def find_timed_videos(paths: Sequence[Path]) -> dict[str, list[Path]]:
     videos = {}
     for name, matches in _group_matches(_SECONDS, stems).items():
         if _are_seconds(matches):
-            videos[name] = in_frame_order(list(matches))
-    if are_folders_kept():  # stored runs know each minute as a case
+            videos[name] = sort_frame_paths(list(matches))
+    if are_folders_kept():  # in stored runs, each minute is a case
         return videos
     for clock in (*_CERTAIN_CLOCKS, POSSIBLE_CLOCK):
         timed = set(itertools.chain.from_iterable(videos.values()))
-        others = {path: stem for path, stem in stems.items() if path not in timed}
-        counted = {stem.rstrip(string.digits) for stem in others.values() if not clock.fullmatch(stem)}
-        for name, matches in _group_matches(clock, others).items():
-            if any(stems[path].rstrip(string.digits) in counted for path in matches):  # the count goes on past 59
+        remaining = {path: stem for path, stem in stems.items() if path not in timed}
+        counter_prefixes = {stem.rstrip(string.digits) for stem in remaining.values() if not clock.fullmatch(stem)}
+        for name, matches in _group_matches(clock, remaining).items():
+            if any(
+                stems[path].rstrip(string.digits) in counter_prefixes for path in matches
+            ):  # the count goes on past 59
                 continue
             if _are_minutes_and_seconds(matches, is_certain=clock is not POSSIBLE_CLOCK):
                 videos[name] = list(matches)
@@ -71,7 +76,7 @@ def _group_matches(pattern: re.Pattern[str], stems: Mapping[Path, str]) -> dict[
 
 
 def _are_seconds(matches: _Matches) -> bool:
-    """Whether numbers with a point are evenly spaced, and what follows the point is no count, as in clip 3, frame 8."""
+    """Return whether names such as ``3.8`` are evenly spaced seconds, rather than clip 3, frame 8."""
     if len({match[0] if match[0].endswith("s") else match[2] for match in matches.values()}) < 2:
         return False
     counts = {int(match[3]) for match in matches.values()}
@@ -81,7 +86,7 @@ def _are_seconds(matches: _Matches) -> bool:
 
 
 def _are_minutes_and_seconds(matches: _Matches, is_certain: bool) -> bool:
-    """Whether the last number runs up to 60 at an even pace, and then carries into the one before it.
+    """Return whether the last number runs up to 60 at an even pace, and then carries into the one before it.
 
     Raises:
         UnclearTimesError: recordings of equal length would be named the same, and the images do not decide.
@@ -108,7 +113,7 @@ def _are_minutes_and_seconds(matches: _Matches, is_certain: bool) -> bool:
     ends_early = len(by_minute[-1]) < len(by_minute[0])
     if not any(cuts) and (ends_early or None not in cuts):
         return True
-    raise UnclearTimesError(_explain_doubt(by_minute))
+    raise UnclearTimesError(_explain_ambiguity(by_minute))
 
 
 def _count_seconds(match: re.Match[str]) -> int:
@@ -116,7 +121,7 @@ def _count_seconds(match: re.Match[str]) -> int:
     return _MINUTE_S * minutes + int(match["seconds"])
 
 
-def _explain_doubt(by_minute: Sequence[Sequence[Path]]) -> str:
+def _explain_ambiguity(by_minute: Sequence[Sequence[Path]]) -> str:
     last = by_minute[0][-1]
     first = by_minute[1][0]
     return (

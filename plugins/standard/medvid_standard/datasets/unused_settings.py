@@ -1,15 +1,19 @@
-"""Tell the user about settings that have nothing to apply to."""
+"""Notes about data set settings that have no effect, because the data lack what they apply to."""
 
 from medvid.cohort.new_data import NewData
 
-_IMPLIED = (("unmarked", "unknown"), ("mask_empty", "absent_in_images"), ("timeline_fps", 0))  # by stored runs
+_STORED_DEFAULTS = (("unmarked", "unknown"), ("mask_empty", "absent_in_images"), ("timeline_fps", 0))
+"""Earlier defaults, which are filled in when a stored run is loaded. The user did not set them, so they get no note."""
 
 
-def describe_unused(config: object, lacking: str, *settings: str) -> list[str]:
-    """Return a note for each of these settings that is set. New data get none, since their model chooses settings."""
+def describe_unused(config: object, missing_input: str, *settings: str) -> list[str]:
+    """Return a note for each of these settings that differs from its default.
+
+    New data for a trained model get no notes, since their settings come from the model.
+    """
     values = {} if NewData.get_current() else {name: getattr(config, name) for name in settings}
     return [
-        f"dataset.{name} has no effect, since no {lacking} are read"
+        f"dataset.{name} has no effect, since no {missing_input} are read"
         for name, value in values.items()
-        if value not in (getattr(type(config), name), []) and (name, value) not in _IMPLIED
+        if value not in (getattr(type(config), name), []) and (name, value) not in _STORED_DEFAULTS
     ]

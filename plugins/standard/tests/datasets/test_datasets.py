@@ -26,7 +26,7 @@ from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.specs import DatasetSpec
 from medvid_standard.datasets import manifest
-from medvid_standard.datasets.folders import fits_another, pair
+from medvid_standard.datasets.folders import fits_another_layout, pair_masks_with_frames
 from medvid_standard.datasets.layouts import echo_phantom, videos, vos, vtus
 from medvid_standard.datasets.layouts.videos import VideosConfig
 from medvid_standard.datasets.layouts.vos import VOSConfig
@@ -101,14 +101,20 @@ def test_numbers_are_sorted_by_value(values, prefix):
 
 def test_pairing_by_name_and_by_number():
     frames = [Path(f"img_{n}.jpg") for n in (1, 2, 10)]
-    assert pair(frames, [Path("img_10.png"), Path("img_1.png")], "x", sparse=True) == ("img_1.png", "", "img_10.png")
-    by_number = pair(frames, [Path("0010_gt.png"), Path("0001_gt.png"), Path("0002_gt.png")], "x", sparse=False)
+    assert pair_masks_with_frames(frames, [Path("img_10.png"), Path("img_1.png")], "x", sparse=True) == (
+        "img_1.png",
+        "",
+        "img_10.png",
+    )
+    by_number = pair_masks_with_frames(
+        frames, [Path("0010_gt.png"), Path("0001_gt.png"), Path("0002_gt.png")], "x", sparse=False
+    )
     assert by_number == ("0001_gt.png", "0002_gt.png", "0010_gt.png")
 
 
 def test_files_that_differ_in_their_ending_alone():
     with pytest.raises(DataError, match=r"a\.jpg and a\.png differ only in their ending\. Remove one"):
-        pair([Path("a.jpg"), Path("a.png")], [Path("a.png")], "x", sparse=True)
+        pair_masks_with_frames([Path("a.jpg"), Path("a.png")], [Path("a.png")], "x", sparse=True)
 
 
 # --- masks and classes ---------------------------------------------------------------------------------------------
@@ -995,5 +1001,5 @@ def test_indexing_imports_no_torch():
 def test_a_general_layout_is_not_asked_if_a_particular_one_fits(tmp_path):
     general = DatasetSpec(name="general", tasks=(), index="", can_read="sys:exit", generic=True)
     particular = DatasetSpec(name="particular", tasks=(), index="", can_read="os.path:isdir")
-    assert fits_another(tmp_path, os.path.isfile, [general, particular])
-    assert not fits_another(tmp_path, os.path.isdir, [particular]), "a layout does not ask itself"
+    assert fits_another_layout(tmp_path, os.path.isfile, [general, particular])
+    assert not fits_another_layout(tmp_path, os.path.isdir, [particular]), "a layout does not ask itself"

@@ -22,7 +22,7 @@ from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.specs import ClipSpec, DatasetSpec, NoSettings
 from medvid_standard.datasets.layouts import echonet
-from medvid_standard.datasets.layouts.echonet import draw_tracing
+from medvid_standard.datasets.layouts.echonet import rasterise_tracing
 
 HEADER = "FileName,EF,ESV,EDV,FrameHeight,FrameWidth,FPS,NumberOfFrames,Split"
 CHORDS = [(8, 2, 8, 13), (6, 3, 10, 3), (4, 6, 12, 6), (5, 9, 11, 9), (7, 12, 9, 12)]
@@ -79,7 +79,7 @@ def test_layout(tmp_path, listed, traced):
     assert dict(a.metadata) == {"edv_ml": "110", "esv_ml": "50", "ed_frame": "3", "es_frame": "9"}
     assert (b.split, b.fps, b.labelled, sorted(b.streams)) == ("val", 50, None, ["video"])
     masks = read_masks(a.streams["mask"], [9, 3], size=(16, 16))
-    np.testing.assert_array_equal(masks[0], draw_tracing(CHORDS, (16, 16)))
+    np.testing.assert_array_equal(masks[0], rasterise_tracing(CHORDS, (16, 16)))
     assert read_images(a.streams["video"], [11]).shape == (1, 16, 16, 3)
     assert pickle.loads(pickle.dumps(found)) == found
 
@@ -116,7 +116,7 @@ def test_a_frame_that_was_traced_again_has_one_whole_outline(tmp_path, rows):
     tracings = tracing("0XA", 0, rows) + tracing("0XA", 1, ventricle(14))
     (case,) = index(write(tmp_path, ["0XA,55,,,112,112,,2,TRAIN"], tracings, videos=())).cases
     found = read_masks(case.streams["mask"], [0], size=(112, 112))[0]
-    np.testing.assert_array_equal(found, draw_tracing(ventricle(18), (112, 112)))
+    np.testing.assert_array_equal(found, rasterise_tracing(ventricle(18), (112, 112)))
     assert (case.metadata["ed_frame"], case.metadata["es_frame"]) == ("0", "1")
 
 
@@ -138,7 +138,7 @@ def test_tracings_follow_resized_videos(tmp_path, stated, traced, size, scaled):
     write(tmp_path, [f"0XA,55,,,{stated},{stated},,2,TRAIN"], tracing("0XA", 1, chords), videos=())
     (case,) = index(tmp_path).cases
     found = read_masks(case.streams["mask"], [1], size=(size, size))[0]
-    wanted = draw_tracing(np.array(CHORDS) * size / 16, (size, size))
+    wanted = rasterise_tracing(np.array(CHORDS) * size / 16, (size, size))
     assert np.argwhere(found).mean(0) == pytest.approx(np.argwhere(wanted).mean(0), abs=1.5)
     assert bool(case.notes) == scaled
 
@@ -246,7 +246,7 @@ def test_tracings_are_drawn_to_the_pixel(golden):
         # the frame traced last is the large one, the first the small one
         for part, (name, frame, area) in enumerate((("small", small, small_area), ("large", large, large_area))):
             assert set(rows[case, part, :, 4]) == {frame}
-            drawn = draw_tracing(rows[case, part, :, :4], (112, 112))
+            drawn = rasterise_tracing(rows[case, part, :, :4], (112, 112))
             assert drawn.sum() == area
             np.testing.assert_array_equal(drawn, traces[f"{case}.{name}"])
 
@@ -257,7 +257,7 @@ def test_even_odd_rule_and_boundary(chords):
     """Against the definition, point by point: on an edge, or an odd number of edges to the right."""
     corners = [(x1, y1) for x1, y1, _, _ in chords[1:]] + [(x2, y2) for _, _, x2, y2 in reversed(chords[1:])]
     edges = list(zip(corners, [*corners[1:], corners[0]], strict=True))
-    drawn = draw_tracing(chords, (10, 12))
+    drawn = rasterise_tracing(chords, (10, 12))
     for y in range(10):
         for x in range(12):
             odd = False

@@ -14,7 +14,7 @@ import medvid
 from medvid_core.data.cases import UNLABELLED, Source
 from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import DataError
-from medvid_standard.datasets.folders import pair
+from medvid_standard.datasets.folders import pair_masks_with_frames
 
 Y, X = np.mgrid[:48, :64]
 
@@ -539,15 +539,15 @@ def test_masks_counted_from_0_beside_frames_counted_from_1(frame, mask):
     for first, other in ((1, 0), (0, 1)):
         frames, masks = names(frame, range(first, first + 12)), names(mask, range(other, other + 12))
         for sparse in (False, True):
-            assert pair(frames, masks, "x", sparse=sparse) == tuple(map(str, masks))
+            assert pair_masks_with_frames(frames, masks, "x", sparse=sparse) == tuple(map(str, masks))
 
 
 def test_some_masks_counted_from_0_beside_frames_counted_from_1():
     """Nobody knows whether a frame is missing; without the mask that matches none, all others would be one late."""
     frames, masks = names("{}.jpg", range(1, 11)), names("{}.png", [0, 4, 8])
     with pytest.raises(DataError, match=r"1 of 3 masks match none .* or number the masks from 1, as the frames are\."):
-        pair(frames, masks, "x", sparse=True)
-    assert pair(frames, names("{}.png", [1, 5, 9]), "x", sparse=True)[4] == "5.png"
+        pair_masks_with_frames(frames, masks, "x", sparse=True)
+    assert pair_masks_with_frames(frames, names("{}.png", [1, 5, 9]), "x", sparse=True)[4] == "5.png"
 
 
 @pytest.mark.parametrize(("frame", "mask"), [("img{}_ch0.jpg", "img{}_ch0.png"), ("img{}.jpg", "img{}_seg1.png")])
@@ -555,16 +555,16 @@ def test_numbers_that_are_the_same_in_every_name(frame, mask):
     """A channel or the like behind the number of the frame does not hide that masks count from 0."""
     frames, masks = names(frame, range(1, 6)), names(mask, range(5))
     for sparse in (False, True):
-        assert pair(frames, masks, "x", sparse=sparse) == tuple(map(str, masks))
-        assert pair(frames, names(mask, range(1, 6)), "x", sparse=sparse)[0] == mask.format(1)
+        assert pair_masks_with_frames(frames, masks, "x", sparse=sparse) == tuple(map(str, masks))
+        assert pair_masks_with_frames(frames, names(mask, range(1, 6)), "x", sparse=sparse)[0] == mask.format(1)
     with pytest.raises(DataError, match=r"or number the masks from 1, as the frames are\."):
-        pair(frames, masks[:4], "x", sparse=True)
+        pair_masks_with_frames(frames, masks[:4], "x", sparse=True)
 
 
 def test_one_mask_among_many_frames():
     """Which of its numbers is that of the frame, the names of the frames say, or nobody."""
     frames = names("img{}_ch0.jpg", range(5))
-    assert pair(frames, [Path("mask3_ch0.png")], "x", sparse=True)[3] == "mask3_ch0.png"
-    assert pair(frames, [Path("mask3.png")], "x", sparse=True)[3] == "mask3.png"
+    assert pair_masks_with_frames(frames, [Path("mask3_ch0.png")], "x", sparse=True)[3] == "mask3_ch0.png"
+    assert pair_masks_with_frames(frames, [Path("mask3.png")], "x", sparse=True)[3] == "mask3.png"
     with pytest.raises(DataError, match=r"1 of 1 masks match none .* Give mask and frame files the same names"):
-        pair(names("img{}.jpg", range(5)), [Path("img3_seg1.png")], "x", sparse=True)
+        pair_masks_with_frames(names("img{}.jpg", range(5)), [Path("img3_seg1.png")], "x", sparse=True)

@@ -1,1 +1,1 @@
-"""The layouts of files that are read without a manifest, and the data sets of phantoms: one module for each."""
+"""Directory layouts that are read without a manifest, and the synthetic (phantom) data sets: one module for each."""

@@ -1,10 +1,10 @@
-"""Recognise the boxes of YOLO and Pascal VOC, which are not read, in order to say what to do with them."""
+"""Detect bounding boxes in the YOLO and Pascal VOC formats. medvid cannot read them, but gives advice."""
 
 import itertools
 import re
 from pathlib import Path
 
-_MOST_FILES = 50
+_MAX_FILES = 50
 _FORMATS = {
     "YOLO": ("txt", re.compile(rb"\A\s*\d+([ \t]+[01](\.\d+)?){4,}\s*$", re.MULTILINE)),
     "Pascal VOC": ("xml", re.compile(rb"<bndbox>")),
@@ -12,9 +12,10 @@ _FORMATS = {
 
 
 def explain_boxes(root: Path) -> str:
-    """Return advice if a folder holds such files, and otherwise an empty text."""
-    for (name, (ending, pattern)), depth in itertools.product(_FORMATS.items(), range(4)):
-        for path in itertools.islice(filter(Path.is_file, root.glob(f"{'*/' * depth}*.{ending}")), _MOST_FILES):
+    """Return advice if a folder holds such files, and otherwise an empty string. Only a few files are opened."""
+    for (name, (suffix, pattern)), depth in itertools.product(_FORMATS.items(), range(4)):
+        files = filter(Path.is_file, root.glob(f"{'*/' * depth}*.{suffix}"))
+        for path in itertools.islice(files, _MAX_FILES):
             with path.open("rb") as file:
                 if pattern.search(file.read(4096)):
                     return (

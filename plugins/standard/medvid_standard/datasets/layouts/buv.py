@@ -25,8 +25,8 @@ from medvid_standard.datasets.masks.masks import MaskConfig, plan
 LAYOUT = "rawframes/benign|malignant/<case>/*.png, perhaps with masks/benign|malignant/<case>/*.png"
 DIAGNOSES = ("benign", "malignant")
 _DIAGNOSIS = OutputSpec(name="diagnosis", task="classification", classes=DIAGNOSES)
-_UNLISTED = "the lists of the split do not name them"
-_CONTRADICTED = "the same frames are filed as benign and as malignant, so one of these diagnoses is wrong"
+_UNLISTED_REASON = "the lists of the split do not name them"
+_CONFLICTING_LABELS_WARNING = "the same frames are filed as benign and as malignant, so one of these diagnoses is wrong"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,9 +38,11 @@ class BUVConfig(MaskConfig):
 
 
 def can_read(root: Path) -> bool:
-    """Whether there are frames with masks or diagnoses."""
+    """Return whether there are frames with masks or diagnoses."""
     frames = root / "rawframes"
-    return frames.is_dir() and ((root / "masks").is_dir() or any(diagnosis for _, diagnosis in _folders(frames)))
+    return frames.is_dir() and (
+        (root / "masks").is_dir() or any(diagnosis for _, diagnosis in _list_case_folders(frames))
+    )
 
 
 def index(root: Path | None, config: BUVConfig) -> Index:
@@ -54,34 +56,35 @@ def index(root: Path | None, config: BUVConfig) -> Index:
     root = require_folder(root, LAYOUT)
     if not can_read(root):
         raise DataError(f"{root} has no folder rawframes with diagnoses or masks. Expected: {LAYOUT}.")
-    masks = plan(config)
+    mask_plan = plan(config)
     has_masks = (root / "masks").is_dir()
-    found = _folders(root / "rawframes")
-    splits = read_splits(root, [name for name, _ in found], root / "rawframes") or _read_coco_splits(root)
+    case_folders = _list_case_folders(root / "rawframes")
+    splits = read_splits(root, [name for name, _ in case_folders], root / "rawframes") or _read_coco_splits(root)
     listing = Listing(root, LAYOUT)
-    for name in sorted(splits.keys() - dict(found)):
+    for name in sorted(splits.keys() - dict(case_folders)):
         listing.skipped[name] = f"there is no folder {root / 'rawframes' / name}"
     cases = []
     with together() as checked:
-        for name, diagnosis in found:
-            drawn = root / "masks" / name
-            if not (frames := listing.list_frames(name, root / "rawframes" / name, drawn if has_masks else None)):
+        for name, diagnosis in case_folders:
+            mask_folder = root / "masks" / name
+            frames = listing.list_frames(name, root / "rawframes" / name, mask_folder if has_masks else None)
+            if not frames:
                 continue
             with checked():
-                case = masks.make_case(name, frames, pair_with_folder(frames, drawn), splits.get(name))
+                case = mask_plan.make_case(name, frames, pair_with_folder(frames, mask_folder), splits.get(name))
                 targets = {"diagnosis": DIAGNOSES.index(diagnosis)} if diagnosis else {}
                 cases.append(replace(case, stratum=diagnosis, targets=targets))
     if splits and not NewData.get_current():
-        listing.unwanted = {case.case_id: _UNLISTED for case in cases if not case.split}
-    cases = [case for case in _join_copies(cases) if case.case_id not in listing.unwanted]
+        listing.unwanted = {case.case_id: _UNLISTED_REASON for case in cases if not case.split}
+    cases = [case for case in _group_overlapping_videos(cases) if case.case_id not in listing.unwanted]
     if not has_masks:
         cases = [replace(case, streams={"video": case.streams["video"]}, labelled=None) for case in cases]
     diagnoses = [_DIAGNOSIS] if any(case.targets for case in cases) else []
-    return index_with_masks(listing, cases, masks if has_masks else None, config, *diagnoses)
+    return index_with_masks(listing, cases, mask_plan if has_masks else None, config, *diagnoses)
 
 
 def _read_coco_splits(root: Path) -> dict[str, str]:
-    """Return the part of each video that a COCO file names. DataError: one file is missing or damaged."""
+    """Return the split of each video in the COCO files. Raises `DataError` if one file is missing or damaged."""
     splits: dict[str, str] = {}
     for path in sorted(root.glob("imagenet_vid_*.json")):  # val comes last, so a video in both is only tested on
         try:
@@ -94,15 +97,17 @@ def _read_coco_splits(root: Path) -> dict[str, str]:
     return splits
 
 
-def _join_copies(cases: list[Case]) -> list[Case]:
-    """Give one patient to videos that share frames: the download holds overlapping cuts of some recordings."""
+def _group_overlapping_videos(cases: list[Case]) -> list[Case]:
+    """Put videos that share frames into one group: the download holds overlapping excerpts of some recordings."""
     groups = {case.case_id: case.case_id for case in cases}
     for name, other in _find_overlaps(cases):
-        groups |= {each: groups[other] for each in groups if groups[each] == groups[name]}
+        groups |= {case_id: groups[other] for case_id in groups if groups[case_id] == groups[name]}
     cases = [replace(case, group_id=groups[case.case_id]) for case in cases]
     benign = {case.group_id for case in cases if case.stratum == "benign"}
     contradicted = benign & {case.group_id for case in cases if case.stratum == "malignant"}
-    return [replace(case, notes=(_CONTRADICTED,)) if case.group_id in contradicted else case for case in cases]
+    return [
+        replace(case, notes=(_CONFLICTING_LABELS_WARNING,)) if case.group_id in contradicted else case for case in cases
+    ]
 
 
 def _find_overlaps(cases: list[Case]) -> list[tuple[str, str]]:
@@ -115,17 +120,17 @@ def _find_overlaps(cases: list[Case]) -> list[tuple[str, str]]:
             other, other_files = by_sizes.setdefault(sizes, (case.case_id, files))
             if other == case.case_id or sizes[0] == sizes[1] or (case.case_id, other) in overlaps:
                 continue
-            if all(filecmp.cmp(*both, shallow=False) for both in zip(files, other_files, strict=True)):
+            if all(filecmp.cmp(*file_pair, shallow=False) for file_pair in zip(files, other_files, strict=True)):
                 overlaps.append((case.case_id, other))
     return overlaps
 
 
-def _folders(frames: Path) -> list[tuple[str, str]]:
-    """The path of each case below ``rawframes``, and its diagnosis, empty if unknown."""
-    found = []
+def _list_case_folders(frames: Path) -> list[tuple[str, str]]:
+    """Return the path of each case below ``rawframes``, and its diagnosis (empty if unknown)."""
+    case_folders = []
     for folder in list_folders(frames):
         if folder.name.lower() in DIAGNOSES:
-            found += [(f"{folder.name}/{case.name}", folder.name.lower()) for case in list_folders(folder)]
+            case_folders += [(f"{folder.name}/{case.name}", folder.name.lower()) for case in list_folders(folder)]
         else:
-            found.append((folder.name, ""))
-    return found
+            case_folders.append((folder.name, ""))
+    return case_folders

@@ -11,6 +11,7 @@ subgroup_{training,validation,testing}.txt             one patient per line: fix
 Patients may lie in a folder ``database_nifti``, and the lists in ``database_split`` next to it, as published. Facts
 that the files do not state:
 
+- ED is end diastole, ES end systole, and EF the ejection fraction.
 - ED and ES of the ``cfg`` count frames from 1. Some clips run from end systole to end diastole.
 - The single images ``…_ED.nii.gz`` and ``…_ES.nii.gz`` are frames of the clip and are not read.
 - EF belongs to the patient, measured by the authors from both views: all cases of a patient share it.
@@ -42,14 +43,14 @@ LAYOUT = "patient<number>/patient<number>_{2CH,4CH}_half_sequence.nii.gz with In
 VIEWS = ("2CH", "4CH")
 MASK = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo", "la"))
 
-_OTHER_FORMULA = (
+_EF_FORMULA_NOTE = (
     "the ejection fraction of the cfg files has one long axis for both phases, and is about 8 points below the "
     "guideline's, which medvid measures. The metric ejection-fraction-camus follows the files"
 )
 _PATIENT = re.compile(r"patient\d+", re.IGNORECASE)
 _SPLITS = {"subgroup_training.txt": "train", "subgroup_validation.txt": "val", "subgroup_testing.txt": "test"}
 _VOLUMES = {"lvedv": "edv_ml", "edv": "edv_ml", "lvesv": "esv_ml", "esv": "esv_ml"}
-_KEPT = {"sex": "sex", "age": "age", "imagequality": "image_quality", **_VOLUMES}
+_METADATA_KEYS = {"sex": "sex", "age": "age", "imagequality": "image_quality", **_VOLUMES}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,9 +65,11 @@ class CAMUSConfig:
 
 
 def can_read(root: Path) -> bool:
-    """Whether a patient has a half sequence of a view."""
+    """Return whether a patient has a half sequence of a view."""
     return root.is_dir() and any(
-        _file(folder, f"{folder.name}_{view}_half_sequence") for folder in _patients(root) for view in VIEWS
+        _find_nifti(folder, f"{folder.name}_{view}_half_sequence")
+        for folder in _list_patient_folders(root)
+        for view in VIEWS
     )
 
 
@@ -88,7 +91,7 @@ def index(root: Path | None, config: CAMUSConfig) -> Index:
     """
     root = require_folder(root, LAYOUT)
     listing = Listing(root, LAYOUT)
-    splits = _splits(root)
+    splits = _read_splits(root)
     cases = []
     for folder, view in _list_views(root, config):
         name = f"{folder.name}/{view}"
@@ -99,14 +102,18 @@ def index(root: Path | None, config: CAMUSConfig) -> Index:
         with listing.skipping(name):
             if splits and folder.name not in splits:
                 raise DataError(f"the patient is in none of the lists {', '.join(_SPLITS)}")
-            cases.append(mark_nifti_predictions(_case(folder, view, splits.get(folder.name))))
+            cases.append(mark_nifti_predictions(_read_annotated_case(folder, view, splits.get(folder.name))))
     outputs = [MASK] if any("mask" in case.streams for case in cases) else []
     if any(case.targets for case in cases):
         outputs.append(EJECTION_FRACTION)
-        listing.notes.append(_OTHER_FORMULA)
-    used = {case.case_id.replace("/", "_") for case in cases}
-    unused = {f"{folder.name}_{view}" for folder in _patients(root) for view in VIEWS} - used  # skipped, or not chosen
-    listing.left_out = dict.fromkeys((*unused, "*CH_E[DS].nii*", "*CH_E[DS]_gt.nii*"), "")  # clips hold these frames
+        listing.notes.append(_EF_FORMULA_NOTE)
+    listed_stems = {case.case_id.replace("/", "_") for case in cases}
+    unlisted_stems = {
+        f"{folder.name}_{view}" for folder in _list_patient_folders(root) for view in VIEWS
+    } - listed_stems  # skipped, or not chosen
+    listing.left_out = dict.fromkeys(
+        (*unlisted_stems, "*CH_E[DS].nii*", "*CH_E[DS]_gt.nii*"), ""
+    )  # clips hold these frames
     return listing.make_index(add_healthy(cases, outputs, listing), outputs)
 
 
@@ -120,101 +127,107 @@ def unlabelled(root: Path | None, config: CAMUSConfig) -> Index:
     root = require_folder(root, LAYOUT)
     other_views = (f"*_{view}_*" for view in VIEWS if view not in config.views)
     listing = Listing(root, LAYOUT, left_out=dict.fromkeys(("*CH_E[DS].nii*", *other_views), ""))
-    splits = _splits(root)
+    splits = _read_splits(root)
     cases = []
     for folder, view in _list_views(root, config):
-        if _file(folder, f"{folder.name}_{view}_half_sequence"):
+        if _find_nifti(folder, f"{folder.name}_{view}_half_sequence"):
             with listing.skipping(f"{folder.name}/{view}"):
-                cases.append(_clip(folder, view, splits.get(folder.name)))
+                cases.append(_read_clip(folder, view, splits.get(folder.name)))
     return listing.make_index(cases)
 
 
 def _list_views(root: Path, config: CAMUSConfig) -> list[tuple[Path, str]]:
-    """Return each patient's folder with each chosen view. ConfigError: CAMUS has no such view."""
+    """Return all pairs of a patient's folder and a chosen view. Raises `ConfigError` for an unknown view."""
     for view in config.views:
         if view not in VIEWS:
             raise ConfigError(
                 f"dataset.views={list(config.views)}: CAMUS has the views {' and '.join(VIEWS)}, not {view!r}."
                 f"{did_you_mean(view, VIEWS)}"
             )
-    return [(folder, view) for folder in _patients(root) for view in config.views]
+    return [(folder, view) for folder in _list_patient_folders(root) for view in config.views]
 
 
-def _patients(root: Path) -> Iterator[Path]:
-    """The folders of patients, in the root or one level deeper."""
-    place = root / "database_nifti" if (root / "database_nifti").is_dir() else root
-    return (folder for folder in list_folders(place) if _PATIENT.fullmatch(folder.name))
+def _list_patient_folders(root: Path) -> Iterator[Path]:
+    """Yield the patient folders, which are in the root or in ``database_nifti``."""
+    parent = root / "database_nifti" if (root / "database_nifti").is_dir() else root
+    return (folder for folder in list_folders(parent) if _PATIENT.fullmatch(folder.name))
 
 
-def _file(folder: Path, stem: str) -> Path | None:
-    """The NIfTI file of this name, compressed or not."""
-    paths = (folder / f"{stem}{end}" for end in format_spec("nifti").suffixes)
+def _find_nifti(folder: Path, stem: str) -> Path | None:
+    """Return the NIfTI file of this name, compressed or not; None if there is none."""
+    paths = (folder / f"{stem}{suffix}" for suffix in format_spec("nifti").suffixes)
     return next((path for path in paths if path.is_file()), None)
 
 
-def _splits(root: Path) -> dict[str, str]:
-    """Patient → part of the data, from the lists; empty without lists.
+def _read_splits(root: Path) -> dict[str, str]:
+    """Return the split of each patient, from the ``subgroup_*.txt`` lists; empty without lists.
 
     Raises:
         DataError: if a patient is in two lists.
     """
-    places = [root, root / "database_split"]
+    folders = [root, root / "database_split"]
     if root.name == "database_nifti":
-        places.append(root.parent / "database_split")
-    found: dict[str, str] = {}
-    for name, part in _SPLITS.items():
-        path = next((path for place in places if (path := place / name).is_file()), None)
-        for patient in read_label_file(path).split() if path else ():
-            if found.setdefault(patient, part) != part:
-                raise DataError(f"{path}: {patient} is in the list for {found[patient]} too. Take it out of one.")
-    return found
+        folders.append(root.parent / "database_split")
+    splits: dict[str, str] = {}
+    for name, split in _SPLITS.items():
+        candidates = (folder / name for folder in folders)
+        path = next(filter(Path.is_file, candidates), None)
+        if path is None:
+            continue
+        for patient in read_label_file(path).split():
+            if splits.setdefault(patient, split) != split:
+                raise DataError(f"{path}: {patient} is in the list for {splits[patient]} too. Take it out of one.")
+    return splits
 
 
-def _clip(folder: Path, view: str, split: str | None) -> Case:
-    """One clip without its annotation, and with what its ``cfg`` says, if there is one.
+def _read_clip(folder: Path, view: str, split: str | None) -> Case:
+    """Return a clip without its annotation, with the metadata of its ``cfg`` file if there is one.
 
     Raises:
         DataError: if the clip is missing or cannot be read.
     """
     stem = f"{folder.name}_{view}"
-    path = _file(folder, f"{stem}_half_sequence")
+    path = _find_nifti(folder, f"{stem}_half_sequence")
     if path is None:
         raise DataError(hint(folder.parent) or f"there is no {stem}_half_sequence.nii.gz")
     info = nifti.probe(str(path))
-    config = folder / f"Info_{view}.cfg"
-    said = read_info(config) if config.is_file() else {}
-    metadata = {_KEPT[key]: value for key, value in said.items() if key in _KEPT and value}
-    if said.keys() >= {"ed", "es"}:
-        metadata |= {f"{key}_frame": str(_frame(said, key, info.frames, config)) for key in ("ed", "es")}
+    cfg_path = folder / f"Info_{view}.cfg"
+    entries = read_info(cfg_path) if cfg_path.is_file() else {}
+    metadata = {_METADATA_KEYS[key]: value for key, value in entries.items() if key in _METADATA_KEYS and value}
+    if entries.keys() >= {"ed", "es"}:
+        metadata |= {
+            f"{key}_frame": str(_parse_frame_index(entries, key, info.frames, cfg_path)) for key in ("ed", "es")
+        }
     return info.case(
         case_id=f"{folder.name}/{view}",
         group_id=folder.name,
         study_id=folder.name,
         streams={"video": Source(reader="nifti", paths=(str(path),))},
         split=split,
-        fps=read_number(said, "framerate", str(config)),
+        fps=read_number(entries, "framerate", str(cfg_path)),
         view=view,
         metadata=metadata,
     )
 
 
-def _case(folder: Path, view: str, split: str | None) -> Case:
-    """One clip with its annotation.
+def _read_annotated_case(folder: Path, view: str, split: str | None) -> Case:
+    """Return a clip with its masks and ejection fraction.
 
     Raises:
         DataError: if a file is missing, cannot be read, or does not belong to the others.
     """
-    clip = _clip(folder, view, split)
-    config = folder / f"Info_{view}.cfg"
-    said = read_info(config)
-    ed, es = (_frame(said, key, clip.frames, config) for key in ("ed", "es"))
+    clip = _read_clip(folder, view, split)
+    cfg_path = folder / f"Info_{view}.cfg"
+    entries = read_info(cfg_path)
+    ed = _parse_frame_index(entries, "ed", clip.frames, cfg_path)
+    es = _parse_frame_index(entries, "es", clip.frames, cfg_path)
     if ed == es:
-        raise DataError(f"{config}: ED and ES are the same frame, {ed + 1}")
+        raise DataError(f"{cfg_path}: ED and ES are the same frame, {ed + 1}")
     stem = f"{folder.name}_{view}"
-    mask, labelled = _mask(folder, stem, Path(clip.streams["video"].paths[0]), (ed, es))
-    ef = read_number({"EF": said.get("ef", said.get("lvef", ""))}, "EF", str(config))
+    mask, labelled = _find_masks(folder, stem, Path(clip.streams["video"].paths[0]), (ed, es))
+    ef = read_number({"EF": entries.get("ef", entries.get("lvef", ""))}, "EF", str(cfg_path))
     if ef is None and mask is None:
-        raise DataError(f"there are no masks {stem}_…_gt.nii.gz, and {config.name} holds no EF")
+        raise DataError(f"there are no masks {stem}_…_gt.nii.gz, and {cfg_path.name} holds no EF")
     return replace(
         clip,
         streams=clip.streams if mask is None else {**clip.streams, "mask": mask},
@@ -235,55 +248,61 @@ def read_info(path: Path) -> dict[str, str]:
     return {pair[0].strip().lower(): pair[1].strip() for pair in pairs if len(pair) == 2}
 
 
-def _frame(said: dict[str, str], key: str, frames: int, path: Path) -> int:
-    """The frame number, from 0, of an entry that counts from 1.
+def _parse_frame_index(entries: dict[str, str], key: str, num_frames: int, path: Path) -> int:
+    """Return the 0-based frame index of a ``cfg`` entry, which is 1-based.
 
     Raises:
         DataError: if the entry is missing, or not a frame of the clip.
     """
-    text = said.get(key, "")
-    if not re.fullmatch("[0-9]{1,9}", text) or not 1 <= int(text) <= frames:
-        raise DataError(f"{path}: {key.upper()} is {text!r}; it must be a frame of the clip, 1 to {frames}")
+    text = entries.get(key, "")
+    if not re.fullmatch("[0-9]{1,9}", text) or not 1 <= int(text) <= num_frames:
+        raise DataError(f"{path}: {key.upper()} is {text!r}; it must be a frame of the clip, 1 to {num_frames}")
     return int(text) - 1
 
 
-def _mask(folder: Path, stem: str, clip: Path, ends: tuple[int, int]) -> tuple[Source | None, tuple[int, ...] | None]:
-    """The masks of a clip, and the frames they belong to; None for all.
+def _find_masks(
+    folder: Path, stem: str, clip: Path, phase_frames: tuple[int, int]
+) -> tuple[Source | None, tuple[int, ...] | None]:
+    """Return the masks of a clip (None if it has none), and the labelled frames (None if all are).
 
     Args:
-        folder: of the patient.
-        stem: of the file names.
+        folder: the patient's folder.
+        stem: the common prefix of the file names.
         clip: the file of the clip.
-        ends: end diastole and end systole.
+        phase_frames: the frame indices of end diastole and end systole.
 
     Raises:
         DataError: if one of the two masks is missing, or they do not fit the clip.
     """
     values = tuple(range(len(MASK.classes)))
-    drawn = _file(folder, f"{stem}_half_sequence_gt")
-    if drawn is not None:
-        nifti.require_fit(str(drawn), str(clip), nifti.probe(str(clip)).frames)
-        return Source(reader="nifti", paths=(str(drawn), str(clip)), values=values), None
-    pair = {phase: _file(folder, f"{stem}_{phase}_gt") for phase in ("ED", "ES")}
-    there = [path for path in pair.values() if path is not None]
-    if not there:
+    sequence_masks = _find_nifti(folder, f"{stem}_half_sequence_gt")
+    if sequence_masks is not None:
+        nifti.require_fit(str(sequence_masks), str(clip), nifti.probe(str(clip)).frames)
+        return Source(reader="nifti", paths=(str(sequence_masks), str(clip)), values=values), None
+    phase_files = {phase: _find_nifti(folder, f"{stem}_{phase}_gt") for phase in ("ED", "ES")}
+    existing = [path for path in phase_files.values() if path is not None]
+    if not existing:
         return None, None
-    if len(there) == 1:
-        missing = next(phase for phase, path in pair.items() if path is None)
-        raise DataError(f"there is {there[0].name}, but no {stem}_{missing}_gt.nii.gz")
-    for path in there:
+    if len(existing) == 1:
+        missing = next(phase for phase, path in phase_files.items() if path is None)
+        raise DataError(f"there is {existing[0].name}, but no {stem}_{missing}_gt.nii.gz")
+    for path in existing:
         nifti.require_fit(str(path), str(clip), 1)
-    paths = (*map(str, there), str(clip))
-    return Source(reader=f"{__name__}:read_ends", paths=paths, values=values, options=ends), tuple(sorted(ends))
+    paths = (*map(str, existing), str(clip))
+    return Source(reader=f"{__name__}:read_ends", paths=paths, values=values, options=phase_frames), tuple(
+        sorted(phase_frames)
+    )
 
 
 def read_ends(source: Source, frames: Sequence[int]) -> Array:
-    """Read the masks of end diastole and end systole, [T,H,W]; a source names their frames, their files and the clip.
+    """Read the masks of end diastole and end systole, [T,H,W].
+
+    ``source.options`` holds the two frame indices, and ``source.paths`` their mask files, followed by the clip.
 
     Raises:
         DataError: if a file cannot be read.
     """
-    *drawn, clip = source.paths
-    files = dict(zip(source.options, drawn, strict=True))
-    ends = (replace(source, reader="nifti", paths=(files[frame], clip), options=None) for frame in frames)
-    return np.concatenate([read_masks(end, [0]) for end in ends])
+    *mask_files, clip = source.paths
+    files = dict(zip(source.options, mask_files, strict=True))
+    frame_sources = (replace(source, reader="nifti", paths=(files[frame], clip), options=None) for frame in frames)
+    return np.concatenate([read_masks(frame_source, [0]) for frame_source in frame_sources])

@@ -11,7 +11,7 @@ whose clips are labelled in every frame. Facts that the files do not state:
   four-chamber view. Other views use the same values for other structures.
 - Labels are chambers, or their outlines, which are filled here. Some unlabelled frames hold a stray mark.
 - The download has two normal people, both in ``label_all_frame``. A model that tells them from the patients may have
-  learnt the machine, or the text on its screen.
+  learned to recognise the ultrasound machine, or the text on its screen.
 
 Finding the labelled frames unpacks every label file once per run, about 0.2 s each.
 """
@@ -44,9 +44,9 @@ DIAGNOSIS = OutputSpec(name="diagnosis", task="classification", classes=KINDS)
 _ALL_FRAMES = "label_all_frame"
 _FOUR_CHAMBERS = ("background", "lv", "la", "ra", "rv")
 _NAME = re.compile(r"(normal|patient)[-_ ]?0*(.+)[-_]([0-9]+)_image(\.nii|\.nii\.gz)", re.IGNORECASE)
-_LEAST_FILLED = 0.4  # of the area that a label spans: less is an outline with a gap
-_LEAST_SHARE = 0.001  # of the picture: even the outline of a single chamber covers more
-_MOST_RATIO = 30  # of the largest label of a clip to its smallest: what is smaller still is a stray mark
+_MIN_FILLED_FRACTION = 0.4  # a label that encloses less of the area that it spans is an outline with a gap
+_MIN_AREA_FRACTION = 0.001  # of the image area: even the outline of a single chamber covers more
+_MAX_AREA_RATIO = 30  # a label that is this many times smaller than the clip's largest is a stray mark
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +59,7 @@ class CardiacUDCConfig:
         classes: names of the label values from 0 on. Required for views other than 4.
         empty_is_unlabelled: treat a frame with an empty mask as unlabelled, not as a frame that shows no chamber.
         fill_contours: fill the area that a mask encloses, because some masks are only outlines.
-        held_out_site: the hospital (``G``) or folder (``G_20``) to test on. Empty: medvid draws the split.
+        held_out_site: the hospital (``G``) or folder (``G_20``) to test on. If empty, the split is random.
     """
 
     views: tuple[int, ...] = (4,)
@@ -74,7 +74,7 @@ class CardiacUDCConfig:
 
 @dataclass(frozen=True)
 class _Clip:
-    """One clip, identified by its names."""
+    """One clip, as described by its file name. ``kind`` is "normal" or "patient"."""
 
     path: Path
     kind: str
@@ -95,8 +95,8 @@ class _Clip:
 
 
 def can_read(root: Path) -> bool:
-    """Whether a folder of a site, or of fully labelled clips, holds a clip."""
-    return root.is_dir() and any(_clips(root))
+    """Return whether a folder of a site, or of fully labelled clips, holds a clip."""
+    return root.is_dir() and any(_list_clips(root))
 
 
 def index(root: Path | None, config: CardiacUDCConfig) -> Index:
@@ -110,43 +110,45 @@ def index(root: Path | None, config: CardiacUDCConfig) -> Index:
     """
     root = require_folder(root, LAYOUT)
     _check_classes(config)
-    clips = _clips(root)
+    clips = _list_clips(root)
     originals = _find_originals(clips)
     sites = {clip: originals.get(clip, clip).folder for clip in clips}
     patients = _name_patients(sites)
-    held_out = _held_out(config.held_out_site, {clip.folder for clip in clips})
-    tested = {clip for clip in clips if sites[clip] in held_out or clip.folder in held_out}
+    held_out = _find_held_out_folders(config.held_out_site, {clip.folder for clip in clips})
+    test_clips = {clip for clip in clips if sites[clip] in held_out or clip.folder in held_out}
     listing = Listing(root, LAYOUT)
-    used = [clip for clip in clips if clip.view in config.views]
-    away = {patients[clip] for clip in tested}
-    diagnosis = {clip.kind for clip in used} == set(KINDS)
-    found: dict[_Clip, Case] = {}
-    for clip in used:
-        if patients[clip] in away and clip not in tested:
+    selected = [clip for clip in clips if clip.view in config.views]
+    test_patients = {patients[clip] for clip in test_clips}
+    has_diagnosis = {clip.kind for clip in selected} == set(KINDS)
+    case_by_clip: dict[_Clip, Case] = {}
+    for clip in selected:
+        if patients[clip] in test_patients and clip not in test_clips:
             listing.unwanted[clip.name] = f"the patient is also in the held-out site {config.held_out_site}"
             continue
-        split = ("test" if clip in tested else "train") if held_out else None
+        split = None
+        if held_out:
+            split = "test" if clip in test_clips else "train"
         with listing.skipping(clip.name):
-            found[clip] = _case(clip, patients[clip], sites[clip], split, config, diagnosis)
-    cases = _without_repeats(found, originals, listing.unwanted)
+            case_by_clip[clip] = _make_case(clip, patients[clip], sites[clip], split, config, has_diagnosis)
+    cases = _drop_duplicates(case_by_clip, originals, listing.unwanted)
     outputs: list[OutputSpec] = []
     if any("mask" in case.streams for case in cases):
         outputs.append(OutputSpec(name="mask", task="segmentation", classes=tuple(config.classes)))
-    if diagnosis:
+    if has_diagnosis:
         outputs.append(DIAGNOSIS)
     if not outputs and not config.masks:
         raise DataError(
-            f"{root} holds only {used[0].kind if used else 'no'} clips and dataset.masks is false: "
+            f"{root} holds only {selected[0].kind if selected else 'no'} clips and dataset.masks is false: "
             "there is nothing to learn."
         )
     other_view = "they show other views than dataset.views=[4]" if tuple(config.views) == (4,) else ""
     for clip in clips:
-        listing.left_out |= dict.fromkeys(map(str, (clip.path, clip.label)), "" if clip in used else other_view)
+        listing.left_out |= dict.fromkeys(map(str, (clip.path, clip.label)), "" if clip in selected else other_view)
     return listing.make_index(add_healthy(cases, outputs, listing), outputs)
 
 
 def _check_classes(config: CardiacUDCConfig) -> None:
-    """Refuse to use the names of the chambers in view 4 for structures of other views."""
+    """Reject to use the names of the chambers in view 4 for structures of other views."""
     if config.masks and tuple(config.views) != (4,) and tuple(config.classes) == _FOUR_CHAMBERS:
         raise ConfigError(
             f"dataset.views={list(config.views)}: label values mean the chambers {', '.join(_FOUR_CHAMBERS[1:])} in "
@@ -155,16 +157,16 @@ def _check_classes(config: CardiacUDCConfig) -> None:
         )
 
 
-def _clips(root: Path) -> list[_Clip]:
-    """All clips, by folder and name in natural order."""
-    found = []
+def _list_clips(root: Path) -> list[_Clip]:
+    """List all clips, by folder and name in natural order."""
+    clips = []
     for folder in list_folders(root):
         if folder.name.lower().startswith("site_") or folder.name.lower() == _ALL_FRAMES:
             for path in sorted(folder.iterdir(), key=lambda path: natural_key(path.name)):
                 if match := _NAME.fullmatch(path.name):
                     kind = match[1].lower()
-                    found.append(_Clip(path, kind, f"{kind}-{match[2]}", int(match[3])))
-    return found
+                    clips.append(_Clip(path, kind, f"{kind}-{match[2]}", int(match[3])))
+    return clips
 
 
 def _find_hospital(site: str) -> str:
@@ -173,60 +175,67 @@ def _find_hospital(site: str) -> str:
 
 
 def _name_patients(sites: dict[_Clip, str]) -> dict[_Clip, str]:
-    """Return the patient of each clip, given its site. An id whose hospital is unknown in one clip is one in all."""
-    unplaced = {clip.person for clip, site in sites.items() if site.lower() == _ALL_FRAMES}
+    """Return the patient id of each clip, given its site.
+
+    The id is prefixed with the hospital, unless the hospital of any clip with that id is unknown.
+    """
+    without_hospital = {clip.person for clip, site in sites.items() if site.lower() == _ALL_FRAMES}
     patients = {clip: f"{_find_hospital(site)}/{clip.person}" for clip, site in sites.items()}
-    return patients | {clip: clip.person for clip in sites if clip.person in unplaced}
+    return patients | {clip: clip.person for clip in sites if clip.person in without_hospital}
 
 
 def _find_originals(clips: Sequence[_Clip]) -> dict[_Clip, _Clip]:
     """Map each clip of ``label_all_frame`` to the same recording in a site's folder, if there is one."""
-    dense = [clip for clip in clips if clip.folder.lower() == _ALL_FRAMES]
+    fully_labelled = [clip for clip in clips if clip.folder.lower() == _ALL_FRAMES]
     originals = {}
-    for copy, clip in itertools.product(dense, clips):
-        is_namesake = (copy.person, copy.view) == (clip.person, clip.view) and clip not in dense
-        if is_namesake and _is_same_recording(copy.path, clip.path):
+    for copy, clip in itertools.product(fully_labelled, clips):
+        has_same_name = (copy.person, copy.view) == (clip.person, clip.view) and clip not in fully_labelled
+        if has_same_name and _is_same_recording(copy.path, clip.path):
             originals[copy] = clip
     return originals
 
 
 def _is_same_recording(*paths: Path) -> bool:
-    """Whether two cines have the same size, and the same middle frame wherever neither is blanked."""
+    """Return whether two cines have the same size, and the same middle frame wherever neither is blanked."""
     try:
         if len({nifti.layout(str(path)).shape for path in paths}) > 1:
             return False
-        one, other = (nifti.read_values(str(path), [nifti.probe(str(path)).frames // 2], None) for path in paths)
-    except DataError:  # listing the clip reports it
+        first, second = (nifti.read_values(str(path), [nifti.probe(str(path)).frames // 2], None) for path in paths)
+    except DataError:  # reported when the clip is listed
         return False
-    shown = (one != 0) & (other != 0)
-    return bool(np.count_nonzero(one[shown] == other[shown]) > 0.99 * np.count_nonzero(shown))
+    visible = (first != 0) & (second != 0)
+    return bool(np.count_nonzero(first[visible] == second[visible]) > 0.99 * np.count_nonzero(visible))
 
 
-def _held_out(wanted: str, sites: set[str]) -> set[str]:
-    """The folders of the test set: those of a hospital, or one named with or without ``Site_``; empty for none."""
-    name = wanted.upper().removeprefix("SITE_")
-    found = {site for site in sites if name in (site.upper().removeprefix("SITE_"), _find_hospital(site))}
-    if wanted and not found:
+def _find_held_out_folders(site_name: str, sites: set[str]) -> set[str]:
+    """Return the folders of the test set: all of a hospital, or one that is named with or without ``Site_``."""
+    name = site_name.upper().removeprefix("SITE_")
+    folders = {site for site in sites if name in (site.upper().removeprefix("SITE_"), _find_hospital(site))}
+    if site_name and not folders:
         raise ConfigError(
-            f"dataset.held_out_site={wanted}: there is no such site.{did_you_mean(wanted, sites)} "
+            f"dataset.held_out_site={site_name}: there is no such site.{did_you_mean(site_name, sites)} "
             f"Sites here: {', '.join(sorted(sites))}."
         )
-    return found
+    return folders
 
 
-def _without_repeats(found: dict[_Clip, Case], originals: dict[_Clip, _Clip], unwanted: dict[str, str]) -> list[Case]:
-    """The cases; of duplicates, the one with more labelled frames."""
-    used = dict(found)
+def _drop_duplicates(
+    case_by_clip: dict[_Clip, Case], originals: dict[_Clip, _Clip], unwanted: dict[str, str]
+) -> list[Case]:
+    """Return the cases, keeping of two copies the one with more labelled frames. The other is added to ``unwanted``."""
+    remaining = dict(case_by_clip)
     for copy, original in originals.items():
-        if copy in found and original in found:
-            fewer, more = sorted((original, copy), key=lambda clip: found[clip].mask_count)
+        if copy in case_by_clip and original in case_by_clip:
+            fewer, more = sorted((original, copy), key=lambda clip: case_by_clip[clip].mask_count)
             unwanted[fewer.name] = f"the same clip is in {more.folder}, with as many labelled frames or more"
-            used.pop(fewer, None)
-    return list(used.values())
+            remaining.pop(fewer, None)
+    return list(remaining.values())
 
 
-def _case(clip: _Clip, patient: str, site: str, split: str | None, config: CardiacUDCConfig, diagnosis: bool) -> Case:
-    """One clip.
+def _make_case(
+    clip: _Clip, patient: str, site: str, split: str | None, config: CardiacUDCConfig, has_diagnosis: bool
+) -> Case:
+    """Return one clip as a case.
 
     Raises:
         DataError: if a file cannot be read, or the clip has no annotation.
@@ -241,12 +250,12 @@ def _case(clip: _Clip, patient: str, site: str, split: str | None, config: Cardi
         split=split,
         stratum=clip.kind,
         view=str(clip.view),
-        targets={DIAGNOSIS.name: KINDS.index(clip.kind)} if diagnosis else {},
+        targets={DIAGNOSIS.name: KINDS.index(clip.kind)} if has_diagnosis else {},
         metadata={"site": site},
     )
     if config.masks and clip.label.is_file():
         case = _add_masks(case, clip, config)
-    if not diagnosis and not case.mask_count:
+    if not has_diagnosis and not case.mask_count:
         raise DataError("no frame is labelled" if clip.label.is_file() else f"there is no {clip.label.name}")
     return case
 
@@ -261,11 +270,15 @@ def _add_masks(case: Case, clip: _Clip, config: CardiacUDCConfig) -> Case:
     cine = str(clip.path)
     nifti.require_fit(label, cine, case.frames)
     source = Source(reader="nifti", paths=(label, cine), values=tuple(range(len(config.classes))))
-    drawn = nifti.drawn_frames(label, cine)
-    areas = dict(zip(drawn, np.count_nonzero(read_masks(source, drawn), (1, 2)).tolist(), strict=True))
+    annotated_frames = nifti.drawn_frames(label, cine)
+    areas = dict(
+        zip(annotated_frames, np.count_nonzero(read_masks(source, annotated_frames), (1, 2)).tolist(), strict=True)
+    )
     if config.empty_is_unlabelled:
-        least = max(_LEAST_SHARE * math.prod(nifti.size(cine)), max(areas.values(), default=0) / _MOST_RATIO)
-        case = label_outlined_frames(case, areas, [frame for frame, area in areas.items() if area < least])
+        min_area = max(
+            _MIN_AREA_FRACTION * math.prod(nifti.size(cine)), max(areas.values(), default=0) / _MAX_AREA_RATIO
+        )
+        case = label_outlined_frames(case, areas, [frame for frame, area in areas.items() if area < min_area])
     source = replace(source, reader=f"{__name__}:read_filled") if config.fill_contours else source
     return replace(case, streams={**case.streams, "mask": source})
 
@@ -279,17 +292,17 @@ def fill_contours(mask: Array) -> Array:
     """Return a mask uint8 [H,W] in which background enclosed by a label has that label, also if an outline has gaps."""
     from scipy import ndimage
 
-    out = mask.copy()
+    filled = mask.copy()
     for value, box in enumerate(ndimage.find_objects(mask), start=1):
         if box is not None:
-            drawn = mask[box] == value
-            inside = ndimage.binary_fill_holes(drawn)
-            between = _find_between(drawn) | _find_between(drawn.T).T
-            is_open = inside.sum() < _LEAST_FILLED * between.sum()
-            out[box][(between if is_open else inside) & (mask[box] == 0)] = value
-    return out
+            label_pixels = mask[box] == value
+            enclosed = ndimage.binary_fill_holes(label_pixels)
+            spanned = _fill_rows(label_pixels) | _fill_rows(label_pixels.T).T
+            is_open = enclosed.sum() < _MIN_FILLED_FRACTION * spanned.sum()
+            filled[box][(spanned if is_open else enclosed) & (mask[box] == 0)] = value
+    return filled
 
 
-def _find_between(drawn: Array) -> Array:
-    """Return the pixels from the first to the last drawn one of each row, bool [H,W]."""
-    return np.asarray(np.maximum.accumulate(drawn, 1) & np.maximum.accumulate(drawn[:, ::-1], 1)[:, ::-1])
+def _fill_rows(pixels: Array) -> Array:
+    """Return bool [H,W] in which each row is true from its first to its last true pixel."""
+    return np.asarray(np.maximum.accumulate(pixels, 1) & np.maximum.accumulate(pixels[:, ::-1], 1)[:, ::-1])

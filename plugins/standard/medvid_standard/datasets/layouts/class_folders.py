@@ -1,4 +1,4 @@
-"""One folder per class. Made for data sets such as Nerthus (bowel preparation, grades 0 to 3).
+"""A classification layout with one folder per class, as in Nerthus (bowel preparation, grades 0 to 3).
 
 ```text
 <class>/<clip>                   a video, DICOM or NIfTI file, or a folder of frames
@@ -34,7 +34,7 @@ from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
 from medvid_standard.datasets.masks.mask_names import are_parallel
-from medvid_standard.datasets.media import is_one_series, join_frames, name_in
+from medvid_standard.datasets.media import get_relative_name, is_one_series, join_frames
 from medvid_standard.datasets.recordings import drop_other_streams, group_series
 from medvid_standard.datasets.stills import Stills, divide_stills, join_namesakes
 from medvid_standard.formats import dicom
@@ -42,14 +42,26 @@ from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.formats.series import DICOM_READERS, READER
 
 LAYOUT = "<class>/<clip> or <class>/<group>/<clip>, two classes or more; a clip is a file or a folder of frames"
-_OTHERS = (buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus)
-_PARTS = ("train", "training", "val", "valid", "validation", "test", "testing")
-_THINGS = ["image", "img", "frame", "picture", "video", "clip", "mask", "label", "annotation", "segmentation", "gt"]
-_NO_CLASSES = (*_THINGS, *(f"{name}s" for name in _THINGS))
+_OTHER_LAYOUTS = (buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus)
+_SPLIT_NAMES = ("train", "training", "val", "valid", "validation", "test", "testing")
+_CONTENT_WORDS = [
+    "image",
+    "img",
+    "frame",
+    "picture",
+    "video",
+    "clip",
+    "mask",
+    "label",
+    "annotation",
+    "segmentation",
+    "gt",
+]
+_NON_CLASS_NAMES = (*_CONTENT_WORDS, *(f"{name}s" for name in _CONTENT_WORDS))
 """Names that describe the kind of files, not their class."""
 
-_MOST_GRADES = 5
-_LEARN_MASKS = "To learn from the masks, write a manifest with the columns file, mask and group_id."
+_MAX_GRADES = 5
+_MASKS_ADVICE = "To learn from the masks, write a manifest with the columns file, mask and group_id."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,8 +72,9 @@ class ClassFoldersConfig:
         classes: the folders to use, in order. Default: all folders, sorted by value if their names are numbers, and
             otherwise in natural order (``a2`` before ``a10``).
         ordinal: the classes are grades in rising order.
-        stills: whether the pictures of a folder are separate stills, or the frames of a video. By default, their sizes,
-            names and content decide. With ``by-name``, each numbered folder is a video of a patient of its own.
+        stills: whether the images of a folder are separate stills, or the frames of a video. By default, this is
+            inferred from their sizes, names and content. With ``by-name``, each numbered folder is a video of a
+            separate patient.
     """
 
     classes: tuple[str, ...] = ()
@@ -72,7 +85,7 @@ class ClassFoldersConfig:
 
 
 def can_read(root: Path) -> bool:
-    """Whether at least two folders contain clips, one of them several, and no other layout fits.
+    """Return whether at least two folders contain clips, one of them several, and no other layout fits.
 
     One clip per folder means one folder per case, and folders called images or test are not classes.
     """
@@ -81,50 +94,57 @@ def can_read(root: Path) -> bool:
 
 
 def count_clips(root: Path) -> list[int]:
-    """Return the apparent number of clips in each folder; nothing if the folders cannot be classes."""
-    new = NewData.get_current()
-    if new and new.outputs and not new.list_classes("classification", "ordinal"):
+    """Estimate the number of clips in each folder; an empty list if the folders cannot be classes."""
+    new_data = NewData.get_current()
+    if new_data and new_data.outputs and not new_data.list_classes("classification", "ordinal"):
         return []
-    if not root.is_dir() or manifests_in(root) or any(other.can_read(root) for other in _OTHERS):
+    if not root.is_dir() or manifests_in(root) or any(other.can_read(root) for other in _OTHER_LAYOUTS):
         return []
     folders = list_folders(root)
-    if any(folder.name.lower() in (*_PARTS, *_NO_CLASSES) for folder in folders):
+    if any(folder.name.lower() in (*_SPLIT_NAMES, *_NON_CLASS_NAMES) for folder in folders):
         return []
     if are_parallel(folders) or any(_holds_only_pairs(folder) for folder in folders):
         return []
-    counts = [_count(folder) for folder in folders]
-    return counts if any(counts) else [_count(folder, volumes=True) for folder in folders]
+    counts = [_count_class_clips(folder) for folder in folders]
+    return counts if any(counts) else [_count_class_clips(folder, volumes=True) for folder in folders]
 
 
 def _holds_only_pairs(folder: Path) -> bool:
-    """Whether a folder holds pictures in ``images`` beside ``masks``, which would pass for two clips."""
-    inside = list_folders(folder)
-    return len(inside) == 2 and are_parallel(inside) and all(list_files(each, IMAGES) for each in inside)
+    """Return whether a folder holds just ``images`` and ``masks`` folders, which would pass for two clips."""
+    subfolders = list_folders(folder)
+    return (
+        len(subfolders) == 2
+        and are_parallel(subfolders)
+        and all(list_files(subfolder, IMAGES) for subfolder in subfolders)
+    )
 
 
-def _count(folder: Path, volumes: bool = False) -> int:
-    """The apparent number of clips in a class, judged by names; the files of a DICOM series count as one."""
-    count, unused = 0, ".seg.nrrd" if volumes else ".nrrd"
+def _count_class_clips(folder: Path, volumes: bool = False) -> int:
+    """Estimate the number of clips in a class from file names. The files of a DICOM series count as one."""
+    count = 0
+    ignored_suffix = ".seg.nrrd" if volumes else ".nrrd"
     for path in folder.iterdir():
-        if not path.name.startswith("."):
-            names = [inside.name for inside in path.iterdir()] if path.is_dir() else [path.name]
-            kinds = {reader_by_name(name) for name in names if not name.lower().endswith(unused)}
-            count += bool(kinds - {"", "frames"} or (path.is_dir() and "frames" in kinds))
+        if path.name.startswith("."):
+            continue
+        names = [entry.name for entry in path.iterdir()] if path.is_dir() else [path.name]
+        readers = {reader_by_name(name) for name in names if not name.lower().endswith(ignored_suffix)}
+        if readers - {"", "frames"} or (path.is_dir() and "frames" in readers):
+            count += 1
     return 1 if count > 1 and is_one_series(folder) else count
 
 
 def index(root: Path | None, config: ClassFoldersConfig) -> Index:
-    """List the cases; the header of every clip is opened. A clip that cannot be read is skipped and named.
+    """List the cases, reading the header of every clip. An unreadable clip is skipped and reported.
 
     Raises:
         DataError: if the folder is missing or empty, a class is missing, or there are fewer than two.
     """
     root = require_folder(root, LAYOUT)
     folders = {folder.name: folder for folder in list_folders(root)}
-    parts = [name for name in folders if name.lower() in _PARTS]
-    if parts:
+    split_folders = [name for name in folders if name.lower() in _SPLIT_NAMES]
+    if split_folders:
         raise DataError(
-            f"{root} holds the folder {parts[0]}, which is a part of a split, not a class. Name one of the "
+            f"{root} holds the folder {split_folders[0]}, which is a part of a split, not a class. Name one of the "
             "parts, or write a manifest with the columns file, label and split."
         )
     absent = [name for name in config.classes if name not in folders]
@@ -133,72 +153,80 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
             f"{root} has no folder {absent[0]!r}, which dataset.classes names.{did_you_mean(absent[0], folders)} "
             f"Folders found: {', '.join(folders)}."
         )
-    chosen = config.classes or order_for_model(folders)
+    class_names = config.classes or order_for_model(folders)
     for volumes in (False, True):  # NRRD files count only if there are no other clips
         finder = _ClipFinder(volumes)
-        found = {name: finder.list_cases(folders[name], config.stills) for name in chosen}
-        if any(found.values()):
+        cases_by_class = {name: finder.list_cases(folders[name], config.stills) for name in class_names}
+        if any(cases_by_class.values()):
             break
     skipped = finder.skipped
     masks = finder.masks
-    new = NewData.get_current()
-    is_sure = config.classes or (new and folders.keys() & new.list_classes("classification", "ordinal"))
-    if may_be_patients := not is_sure and _are_numbered(folders):  # a mask may lie in another folder than its picture
-        firsts = ([Path(case.streams["video"].paths[0]) for case in own] for own in found.values())
-        masks += sorted(path for paths in firsts for path in masks_among(paths))
-    shown = few([path.relative_to(root).as_posix() for path in masks], 3)
+    new_data = NewData.get_current()
+    are_classes_confirmed = config.classes or (
+        new_data and folders.keys() & new_data.list_classes("classification", "ordinal")
+    )
+    may_be_patients = not are_classes_confirmed and _are_numbered(folders)
+    if may_be_patients:  # a mask may lie in another folder than its image
+        masks_across_folders: list[Path] = []
+        for class_cases in cases_by_class.values():
+            first_files = [Path(case.streams["video"].paths[0]) for case in class_cases]
+            masks_across_folders += masks_among(first_files)
+        masks += sorted(masks_across_folders)
+    mask_examples = few([path.relative_to(root).as_posix() for path in masks], 3)
     if masks and may_be_patients:
         raise DataError(
-            f"The folders in {root} are numbered and hold clips with masks ({shown}): they look like patients, not "
-            f"like classes. {_LEARN_MASKS} If the folders are classes, name them with dataset.classes=[…]."
+            f"The folders in {root} are numbered and hold clips with masks ({mask_examples}): they look like patients, "
+            f"not like classes. {_MASKS_ADVICE} If the folders are classes, name them with dataset.classes=[…]."
         )
-    empty = [name for name, cases in found.items() if not cases and name not in config.classes]
+    empty = [name for name, cases in cases_by_class.items() if not cases and name not in config.classes]
     skipped |= {name: "no clip in this folder can be read: it is not treated as a class" for name in empty}
-    names = tuple(name for name in found if name not in empty)
-    if len(names) == 1 and not new:
+    names = tuple(name for name in cases_by_class if name not in empty)
+    if len(names) == 1 and not new_data:
         raise DataError(
             f"{root}: every clip is in the folder {names[0]!r}. There must be at least two classes to "
             f"distinguish; expected: {LAYOUT}."
         )
-    if not is_sure and _are_patients([found[name] for name in names]):
+    if not are_classes_confirmed and _are_patients([cases_by_class[name] for name in names]):
         raise DataError(
             f"Each folder in {root} holds the DICOM files of one patient: this looks like a hospital export, not like "
             "classes. List its cines with medvid-run data collect (from medvid-clinic). If the folders are classes, "
             "name them with dataset.classes=[…]."
         )
     cases = [
-        replace(case, targets={"label": number}, stratum=name)
-        for number, name in enumerate(names)
-        for case in found[name]
+        replace(case, targets={"label": label}, stratum=name)
+        for label, name in enumerate(names)
+        for case in cases_by_class[name]
     ]
     cases = join_namesakes(cases, root, config.stills)
     task = "ordinal" if config.ordinal else "classification"
-    if new:
-        skipped |= {name_in(root, media): "it lies in no folder of a class" for media in clips_of(list_clips(root))}
-    unused = [f"{name}/*" for name in folders if name not in chosen]
+    if new_data:
+        skipped |= {
+            get_relative_name(root, media): "it lies in no folder of a class" for media in clips_of(list_clips(root))
+        }
+    unused = [f"{name}/*" for name in folders if name not in class_names]
     listing = Listing(root, LAYOUT, skipped, left_out=dict.fromkeys((*unused, *map(str, masks)), ""))
     if masks:
-        text = f"{counted(len(masks), 'mask')} among the clips left out ({shown}); each folder is a class"
-        listing.notes.append(Remark("note" if config.classes else "doubt", f"{text}. {_LEARN_MASKS}"))
+        text = f"{counted(len(masks), 'mask')} among the clips left out ({mask_examples}); each folder is a class"
+        listing.notes.append(Remark("note" if config.classes else "doubt", f"{text}. {_MASKS_ADVICE}"))
     return listing.make_index(cases, [OutputSpec(name="label", task=task, classes=names)])
 
 
 def _are_numbered(names: Collection[str]) -> bool:
-    """Whether folders differ only in a number, and it is longer than that of a grade or they are more than grades."""
-    alike = len({re.sub("[0-9]+", "#", name) for name in names}) == 1
-    return alike and (len(names) > _MOST_GRADES or all(re.search("[0-9]{2}", name) for name in names))
+    """Return whether folder names differ only in a number, and are too many or too long to be grades."""
+    have_one_pattern = len({re.sub("[0-9]+", "#", name) for name in names}) == 1
+    return have_one_pattern and (len(names) > _MAX_GRADES or all(re.search("[0-9]{2}", name) for name in names))
 
 
 def _are_patients(folders: list[list[Case]]) -> bool:
-    """Whether no folder holds more than one patient, and there are three patients or more."""
-    everyone: set[str] = set()
+    """Return whether no folder holds more than one patient, and there are three patients or more."""
+    all_patients: set[str] = set()
     for cases in folders:
         videos = [case.streams["video"] for case in cases]
         patients = {dicom.probe(video.paths[0]).patient if video.reader in DICOM_READERS else "" for video in videos}
         if len(patients) > 1 or "" in patients:
             return False
-        everyone |= patients
-    return len(everyone) > 2
+        all_patients |= patients
+    return len(all_patients) > 2
 
 
 def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
@@ -209,8 +237,8 @@ def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
     """
     root = require_folder(root, LAYOUT)
     finder = _ClipFinder()
-    found = (media for folder in list_folders(root) for _, _, media in finder.find_clips(folder))
-    if not config.classes and (any(media.reader in DICOM_READERS for media in found) or finder.masks):
+    clips = (media for folder in list_folders(root) for _, _, media in finder.find_clips(folder))
+    if not config.classes and (any(media.reader in DICOM_READERS for media in clips) or finder.masks):
         return listed(root, nested=True)
     if not config.classes and NewData.get_current() and (list_clips(root) or finder.found_empty_folder):
         return listed(root, nested=True)
@@ -219,12 +247,13 @@ def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
 
 @dataclass
 class _ClipFinder:
-    """Finds the clips of classes, and collects what it passes over.
+    """A finder of the clips in class folders, which records what it skips.
 
     Attributes:
         volumes: whether NRRD files are clips.
         skipped: name of each clip that cannot be used → the reason.
         masks: the files and folders among the clips that hold masks.
+        found_empty_folder: whether some subfolder holds neither frames nor clips.
     """
 
     volumes: bool = False
@@ -241,42 +270,50 @@ class _ClipFinder:
             try:
                 if len(clips) > 1:
                     patient = (group or name) if is_clip else ""
-                    cases += [still.case(name_in(folder.parent, still), patient) for still in clips]
+                    cases += [still.case(get_relative_name(folder.parent, still), patient) for still in clips]
                 else:
                     cases.append(replace(clips[0], label=media.label).case(name, group))
             except DataError as error:
-                self.skipped[media.named(name)] = str(error)
+                self.skipped[media.format_name(name)] = str(error)
         return cases
 
     def find_clips(self, folder: Path) -> Iterator[tuple[str, str, Media]]:
         """Yield name, group (empty for none) and files of the clips of one class, in natural order, folders last."""
-        files, pictures, folders = self._list_folder(folder, self.volumes)
+        files, images, folders = self._list_folder(folder, self.volumes)
         for media in clips_of(files):
-            yield f"{folder.name}/{name_in(folder, media)}", "", media
-        runs = group_series(drop_other_streams(pictures))
-        for run in sorted(runs, key=natural_key):
-            video = re.match(r"bowel_[0-9]+(?=_score_)", run)  # Nerthus files a video's segments under several grades
-            yield f"{folder.name}/{run or folder.name}", video[0] if video else "", Media("frames", tuple(runs[run]))
-        for inside in folders:
-            yield from self._find_in_subfolder(f"{folder.name}/{inside.name}", inside)
+            yield f"{folder.name}/{get_relative_name(folder, media)}", "", media
+        series = group_series(drop_other_streams(images))
+        for series_name in sorted(series, key=natural_key):
+            video = re.match(
+                r"bowel_[0-9]+(?=_score_)", series_name
+            )  # Nerthus files a video's segments under several grades
+            yield (
+                f"{folder.name}/{series_name or folder.name}",
+                video[0] if video else "",
+                Media("frames", tuple(series[series_name])),
+            )
+        for subfolder in folders:
+            yield from self._find_in_subfolder(f"{folder.name}/{subfolder.name}", subfolder)
 
     def _find_in_subfolder(self, name: str, folder: Path) -> Iterator[tuple[str, str, Media]]:
-        """Yield the clip that a folder is, or the clips of the patient that it stands for."""
-        files, images, within = self._list_folder(folder, self.volumes)
+        """Yield the clips of a subfolder of a class, which is either one clip or the folder of a patient."""
+        files, images, subfolders = self._list_folder(folder, self.volumes)
         if images:
             yield name, "", join_frames(folder, images)
             return
         clips = clips_of(files)
         is_one_cine = all(media.origin == folder or media.fault for media in clips)
         for media in clips:
-            own = name if media.origin == folder else f"{name}/{name_in(folder, media)}"
-            yield own, "" if is_one_cine else folder.name, media
-        frames = {deeper: self._list_folder(deeper)[1] for deeper in within}
-        below = [media for deeper in within if not frames[deeper] for media in clips_of(list_clips(deeper))]
-        cines = [media for media in join_folders(below) if media.reader == READER or media.label]
+            clip_name = name if media.origin == folder else f"{name}/{get_relative_name(folder, media)}"
+            yield clip_name, "" if is_one_cine else folder.name, media
+        frames = {subfolder: self._list_folder(subfolder)[1] for subfolder in subfolders}
+        nested_clips = [
+            media for subfolder in subfolders if not frames[subfolder] for media in clips_of(list_clips(subfolder))
+        ]
+        cines = [media for media in join_folders(nested_clips) if media.reader == READER or media.label]
         for media in cines:
-            yield f"{name}/{name_in(folder, media)}", folder.name, media
-        for deeper in filter(frames.get, within):
+            yield f"{name}/{get_relative_name(folder, media)}", folder.name, media
+        for deeper in filter(frames.get, subfolders):
             yield f"{name}/{deeper.name}", folder.name, join_frames(deeper, frames[deeper])
         if not (clips or cines or any(frames.values())):
             self.skipped[name] = "the folder holds neither frames nor clips"

@@ -1,4 +1,4 @@
-"""The built-in default: echocardiograms drawn on the fly (`medvid_standard.phantoms.echo`), nothing to download."""
+"""The default data set: synthetic echocardiograms, rendered on demand by `medvid_standard.phantoms.echo`."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -7,7 +7,7 @@ from pathlib import Path
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Point, Source, drop_masks
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.folders import refuse_folder
+from medvid_standard.datasets.folders import reject_folder
 from medvid_standard.phantoms.echo import (
     CLASSES,
     LANDMARKS,
@@ -23,50 +23,51 @@ from medvid_standard.phantoms.segments import SegmentPhantomConfig
 
 
 def index(root: Path | None, config: EchoPhantomConfig) -> Index:
-    """Draw the parameters of every case; pictures are drawn when they are read. The group of a case is the case.
+    """Sample the parameters of every case; frames are rendered when they are read. Each case is its own group.
 
     Targets of a case: ``ejection_fraction`` in percent, ``wall_motion`` (1 = a wall moves abnormally).
 
     Raises:
         DataError: if a folder was named: there is nothing to read.
     """
-    return _index(root, config, "echo-phantom", CLASSES)
+    return _make_index(root, config, "echo-phantom", CLASSES)
 
 
 def segments(root: Path | None, config: SegmentPhantomConfig) -> Index:
-    """Draw hearts of which one segment may stand still, which is a class of its own: only its motion tells.
+    """List hearts in which one wall segment may be akinetic. It is a separate class that only motion reveals.
 
     Raises:
         DataError: if a folder was named: there is nothing to read.
     """
-    return _index(root, config, "segment-phantom", SEGMENT_CLASSES)
+    return _make_index(root, config, "segment-phantom", SEGMENT_CLASSES)
 
 
-def _index(root: Path | None, config: EchoPhantomConfig, name: str, classes: tuple[str, ...]) -> Index:
-    refuse_folder(root, name)
-    cases = tuple(_case(draw_case(config, number), len(classes)) for number in range(config.cases))
+def _make_index(root: Path | None, config: EchoPhantomConfig, name: str, classes: tuple[str, ...]) -> Index:
+    reject_folder(root, name)
+    cases = tuple(_make_case(draw_case(config, number), len(classes)) for number in range(config.cases))
     return Index(cases=cases, outputs=(OutputSpec(name="mask", task="segmentation", classes=classes),), synthetic=True)
 
 
 def landmarks(root: Path | None, config: EchoPhantomConfig) -> Index:
-    """Draw the same cases, with the apex of the left ventricle and the two hinges of its valve in every frame.
+    """List the same cases as `index`, with the left ventricle's apex and its two valve hinges in every frame.
 
     Raises:
         DataError: if a folder was named: there is nothing to read.
     """
-    drawn = index(root, config)
+    mask_index = index(root, config)
     cases = tuple(
-        drop_masks(replace(case, points={"landmarks": dict(enumerate(_points(case)))})) for case in drawn.cases
+        drop_masks(replace(case, points={"landmarks": dict(enumerate(_list_landmarks(case)))}))
+        for case in mask_index.cases
     )
     return Index(cases=cases, outputs=(OutputSpec(name="landmarks", task="points", classes=LANDMARKS),), synthetic=True)
 
 
-def _points(case: Case) -> list[tuple[Point, ...]]:
+def _list_landmarks(case: Case) -> list[tuple[Point, ...]]:
     return [tuple((x, y) for x, y in frame) for frame in echo_landmarks(case.streams["video"].options).tolist()]
 
 
-def _case(echo: EchoCase, classes: int) -> Case:
-    """One drawn patient."""
+def _make_case(echo: EchoCase, num_classes: int) -> Case:
+    """Return the case of one synthetic patient."""
     return Case(
         case_id=echo.case_id,
         group_id=echo.case_id,
@@ -77,7 +78,7 @@ def _case(echo: EchoCase, classes: int) -> Case:
         view="A4C",
         streams={
             "video": Source(reader=f"{__name__}:read_echo", options=echo),
-            "mask": Source(reader=f"{__name__}:read_echo_mask", options=echo, values=tuple(range(classes))),
+            "mask": Source(reader=f"{__name__}:read_echo_mask", options=echo, values=tuple(range(num_classes))),
         },
         targets={"ejection_fraction": echo.ejection_fraction, "wall_motion": int(echo.abnormal)},
         metadata={
@@ -93,10 +94,10 @@ def _case(echo: EchoCase, classes: int) -> Case:
 
 
 def read_echo(source: Source, frames: Sequence[int]) -> Array:
-    """Draw the requested frames, uint8 [T,H,W]."""
+    """Render the requested frames, uint8 [T,H,W]."""
     return render_video(source.options)[list(frames)]
 
 
 def read_echo_mask(source: Source, frames: Sequence[int]) -> Array:
-    """Draw the masks of the requested frames, uint8 [T,H,W]: the numbers of the classes."""
+    """Render the masks of the requested frames as class indices, uint8 [T,H,W]."""
     return render_masks(source.options)[list(frames)]

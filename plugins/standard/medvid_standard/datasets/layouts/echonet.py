@@ -37,12 +37,14 @@ MASK = OutputSpec(name="mask", task="segmentation", classes=("lv",))
 EJECTION_FRACTION = OutputSpec(name="ejection_fraction", task="regression", classes=("ejection_fraction",))
 
 SPLITS = ("train", "val", "test")
-_ENDS = ("x1", "y1", "x2", "y2")
-_NUMBERS = ("ef", "fps", "numberofframes", "frameheight", "framewidth")
-_LEAST_ROWS = 3  # the long axis and two chords: four corners
-_PUBLISHED = (112, 112)
-_RESIZED = "the video has another size than the picture that was traced, so the tracings were scaled to it"
-_RECOUNTED = "NumberOfFrames in FileList.csv is not the video's: if frames were dropped, others are traced than meant"
+_ENDPOINT_COLUMNS = ("x1", "y1", "x2", "y2")
+_NUMERIC_COLUMNS = ("ef", "fps", "numberofframes", "frameheight", "framewidth")
+_MIN_TRACING_ROWS = 3  # the long axis and two chords: four corners
+_PUBLISHED_SIZE = (112, 112)
+_RESIZED_NOTE = "the video has another size than the picture that was traced, so the tracings were scaled to it"
+_FRAME_COUNT_WARNING = (
+    "NumberOfFrames in FileList.csv is not the video's: if frames were dropped, others are traced than meant"
+)
 
 Chord = tuple[float, float, float, float]
 """One row of a tracing: x1, y1, x2, y2 in pixels."""
@@ -51,8 +53,8 @@ Traces = tuple[tuple[int, tuple[Chord, ...]], ...]
 
 
 @dataclass(frozen=True)
-class _Row:
-    """What ``FileList.csv`` states about a video. Its size is height and width."""
+class _FileListRow:
+    """One video's entry in ``FileList.csv``. ``size`` is (height, width)."""
 
     split: str | None
     ef: float | None
@@ -63,14 +65,15 @@ class _Row:
 
 
 def can_read(root: Path) -> bool:
-    """Whether the list of files and the folder of videos exist."""
+    """Return whether the list of files and the folder of videos exist."""
     return (root / "FileList.csv").is_file() and (root / "Videos").is_dir()
 
 
 def index(root: Path | None, config: NoSettings) -> Index:
     """List the cases; the first frame of every traced video is decoded, as copies are often resized.
 
-    The group of a case is the case.
+    Each case is its own group.
+
     Outputs: the mask of the left ventricle in the two traced frames, and the ejection fraction in percent. Metadata of
     a case: ``edv_ml``, ``esv_ml``, ``ed_frame`` and ``es_frame``.
 
@@ -83,35 +86,38 @@ def index(root: Path | None, config: NoSettings) -> Index:
         raise DataError(f"{root} has no FileList.csv or no folder Videos. Expected: {LAYOUT}.")
     videos = {path.stem: path for path in list_files(root / "Videos", format_spec("video").suffixes)}
     listing = Listing(table, LAYOUT)
-    traces = _traces(root / "VolumeTracings.csv", listing.notes)
+    traces = _read_traces(root / "VolumeTracings.csv", listing.notes)
     rows = read_table(table, ("filename",), optional=("ef", "edv", "esv", "fps", "split"), notes=listing.notes)
     cases: list[Case] = []
     with together() as checked:
         for number, row in rows:
-            name = _stem(row["filename"])
-            where = f"{table}, row {number}"
+            name = _strip_video_suffix(row["filename"])
+            location = f"{table}, row {number}"
             with checked():
                 if not name:
-                    raise DataError(f"{where}: the column FileName is empty.")
-                stated = _read_row(row, where)
+                    raise DataError(f"{location}: the column FileName is empty.")
+                video_row = _read_row(row, location)
                 with listing.skipping(name):
-                    cases.append(_case(name, videos.get(name), stated, traces.get(name, ())))
+                    cases.append(_make_case(name, videos.get(name), video_row, traces.get(name, ())))
     if orphans := sorted(traces.keys() - videos.keys() - listing.skipped.keys()):
         listing.inform(f"VolumeTracings.csv traces videos that are not in the folder Videos: {few(orphans)}")
-    outputs = [MASK] if any("mask" in case.streams for case in cases) else []
-    outputs += [EJECTION_FRACTION] if any(case.targets for case in cases) else []
+    outputs = []
+    if any("mask" in case.streams for case in cases):
+        outputs.append(MASK)
+    if any(case.targets for case in cases):
+        outputs.append(EJECTION_FRACTION)
     if cases and not outputs:
         raise DataError(f"{table} has no EF in any row, and no video is traced: there is nothing to learn.")
     return listing.make_index(cases, outputs)
 
 
-def _stem(name: str) -> str:
-    """The name of a video without its ending, if that is a known one."""
+def _strip_video_suffix(name: str) -> str:
+    """Return the name of a video without its suffix, if that is a known video suffix."""
     path = Path(name)
     return path.stem if path.suffix.lower() in format_spec("video").suffixes else name
 
 
-def _traces(table: Path, notes: list[Note]) -> dict[str, Traces]:
+def _read_traces(table: Path, notes: list[Note]) -> dict[str, Traces]:
     """Read which frames of which video are traced, in the order of the rows; empty without the table.
 
     Raises:
@@ -119,15 +125,16 @@ def _traces(table: Path, notes: list[Note]) -> dict[str, Traces]:
     """
     if not table.is_file():
         return {}
-    found: dict[str, dict[int, list[Chord]]] = {}
-    for number, row in read_table(table, ("filename", *_ENDS, "frame"), notes=notes):
-        where = f"{table}, row {number}"
-        ends = [_required(row, column, where) for column in _ENDS]
-        frame = int(_required(row, "frame", where))
-        found.setdefault(_stem(row["filename"]), {}).setdefault(frame, []).append((ends[0], ends[1], ends[2], ends[3]))
+    chords_by_video: dict[str, dict[int, list[Chord]]] = {}
+    for number, row in read_table(table, ("filename", *_ENDPOINT_COLUMNS, "frame"), notes=notes):
+        location = f"{table}, row {number}"
+        x1, y1, x2, y2 = (_require_number(row, column, location) for column in _ENDPOINT_COLUMNS)
+        frame = int(_require_number(row, "frame", location))
+        chords_by_frame = chords_by_video.setdefault(_strip_video_suffix(row["filename"]), {})
+        chords_by_frame.setdefault(frame, []).append((x1, y1, x2, y2))
     return {
-        name: tuple((frame, _choose_tracing(rows)) for frame, rows in frames.items() if len(rows) >= _LEAST_ROWS)
-        for name, frames in found.items()
+        name: tuple((frame, _choose_tracing(rows)) for frame, rows in frames.items() if len(rows) >= _MIN_TRACING_ROWS)
+        for name, frames in chords_by_video.items()
     }
 
 
@@ -137,46 +144,46 @@ def _choose_tracing(rows: Sequence[Chord]) -> tuple[Chord, ...]:
     directions = ends[:, 2:] - ends[:, :2]
     long_axis = directions[0]
     runs_along_axis = np.abs(directions @ long_axis) > 0.5 * (long_axis @ long_axis)
-    later_starts = [row for row in range(_LEAST_ROWS, len(rows)) if runs_along_axis[row]]
+    later_starts = [row for row in range(_MIN_TRACING_ROWS, len(rows)) if runs_along_axis[row]]
     tracings = [tuple(rows[start:end]) for start, end in itertools.pairwise([0, *later_starts, len(rows)])]
     return max(tracings, key=len)
 
 
-def _required(row: dict[str, str], column: str, where: str) -> float:
-    """The number in a cell."""
-    value = read_number(row, column, where)
+def _require_number(row: dict[str, str], column: str, location: str) -> float:
+    """Return the number in a cell. Raises `DataError` if it is empty."""
+    value = read_number(row, column, location)
     if value is None:
-        raise DataError(f"{where}: the column {column} is empty.")
+        raise DataError(f"{location}: the column {column} is empty.")
     return value
 
 
-def _read_row(row: dict[str, str], where: str) -> _Row:
+def _read_row(row: dict[str, str], location: str) -> _FileListRow:
     split = row.get("split", "").lower()
     if split and split not in SPLITS:
-        raise DataError(f"{where}: the split {split!r} is not train, val or test.{did_you_mean(split, SPLITS)}")
-    ef, fps, frames, height, width = (read_number(row, column, where) for column in _NUMBERS)
+        raise DataError(f"{location}: the split {split!r} is not train, val or test.{did_you_mean(split, SPLITS)}")
+    ef, fps, frames, height, width = (read_number(row, column, location) for column in _NUMERIC_COLUMNS)
     volumes = {f"{column}_ml": row[column] for column in ("edv", "esv") if row.get(column)}
-    return _Row(split or None, ef, fps, frames, (height, width) if height and width else None, volumes)
+    return _FileListRow(split or None, ef, fps, frames, (height, width) if height and width else None, volumes)
 
 
-def _case(name: str, path: Path | None, row: _Row, traces: Traces) -> Case:
-    """Return a video as a case. DataError: it is missing or damaged, or does not fit its tracings."""
+def _make_case(name: str, path: Path | None, row: _FileListRow, traces: Traces) -> Case:
+    """Return a video as a case. Raises `DataError` if it is missing or damaged, or does not match its tracings."""
     if path is None:
         raise DataError("FileList.csv names it, but there is no such video in the folder Videos")
     info = format_named("video").probe(str(path))
-    beyond = [frame for frame, _ in traces if not 0 <= frame < info.frames]
-    if beyond:
-        raise DataError(f"frame {beyond[0]} is traced, but {path} has {info.frames} frames: it is truncated")
+    out_of_range = [frame for frame, _ in traces if not 0 <= frame < info.frames]
+    if out_of_range:
+        raise DataError(f"frame {out_of_range[0]} is traced, but {path} has {info.frames} frames: it is truncated")
     streams = {"video": Source(reader="video", paths=(str(path),))}
     notes = []
     if traces:
         size = format_named("video").size(str(path))
-        traced = _traced_size(traces, row.size, size)
-        if traced != size:
-            traces = _scaled(traces, size[0] / traced[0], size[1] / traced[1])
-            notes.append(_RESIZED)
+        traced_size = _infer_traced_size(traces, row.size, size)
+        if traced_size != size:
+            traces = _scale_traces(traces, size[0] / traced_size[0], size[1] / traced_size[1])
+            notes.append(_RESIZED_NOTE)
         if row.frames and abs(row.frames - info.frames) > 1:
-            notes.append(_RECOUNTED)
+            notes.append(_FRAME_COUNT_WARNING)
         reader = f"{__name__}:read_tracings"
         streams["mask"] = Source(reader=reader, paths=(str(path),), values=(0, 1), options=traces)
     targets: dict[str, Target] = {} if row.ef is None else {EJECTION_FRACTION.name: row.ef}
@@ -194,72 +201,77 @@ def _case(name: str, path: Path | None, row: _Row, traces: Traces) -> Case:
     )
 
 
-def _traced_size(traces: Traces, stated: tuple[float, float] | None, size: tuple[int, int]) -> tuple[float, float]:
-    """Return height and width of the picture that was traced, given those in the table and those of the video.
+def _infer_traced_size(
+    traces: Traces, table_size: tuple[float, float] | None, size: tuple[int, int]
+) -> tuple[float, float]:
+    """Return the (height, width) at which a video was traced: the size in the table, or that of the video.
 
-    Whoever resizes the videos may or may not update either table. The tracings tell: a ventricle lies within its
-    picture, and not only in the upper left quarter.
+    Resized copies of the data set may or may not have updated tables. The coordinates decide: a ventricle lies within
+    its image, and extends beyond the upper left quarter.
 
     Raises:
         DataError: if they fit neither size.
     """
-    first = stated or _PUBLISHED
-    if first == size == _PUBLISHED:
+    expected_size = table_size or _PUBLISHED_SIZE
+    if expected_size == size == _PUBLISHED_SIZE:
         return size
     corners = np.concatenate([np.reshape(rows, (-1, 2)) for _, rows in traces])
-    reach = corners.max(0)[::-1]
-    for candidate in (first, size):
-        if 0.5 < (reach / candidate).max() < 1.1:
+    extent = corners.max(0)[::-1]
+    for candidate in (expected_size, size):
+        if 0.5 < (extent / candidate).max() < 1.1:
             return candidate
-    if stated in (None, size) and not 0.5 < (reach / _PUBLISHED).max() < 1.1:
-        return size  # no other size comes into question
+    if table_size in (None, size) and not 0.5 < (extent / _PUBLISHED_SIZE).max() < 1.1:
+        return size  # the only remaining candidate
     raise DataError(
-        f"its tracings reach to row {reach[0]:.0f} and column {reach[1]:.0f}, which fits neither the video's size, "
+        f"its tracings reach to row {extent[0]:.0f} and column {extent[1]:.0f}, which fits neither the video's size, "
         f"{size[0]}x{size[1]}, nor FrameHeight and FrameWidth: set these to the size that was traced (112 as published)"
     )
 
 
-def _scaled(traces: Traces, down: float, across: float) -> Traces:
-    """Return tracings in a picture that is so many times as high and as wide."""
-    factors = np.array([across, down, across, down])
-    moved = ((frame, ((np.array(rows) + 0.5) * factors - 0.5).tolist()) for frame, rows in traces)
-    return tuple((frame, tuple((x1, y1, x2, y2) for x1, y1, x2, y2 in rows)) for frame, rows in moved)
+def _scale_traces(traces: Traces, height_scale: float, width_scale: float) -> Traces:
+    """Return the tracings for a resized image. Coordinates refer to pixel centres."""
+    factors = np.array([width_scale, height_scale, width_scale, height_scale])
+    scaled = ((frame, ((np.array(rows) + 0.5) * factors - 0.5).tolist()) for frame, rows in traces)
+    return tuple((frame, tuple((x1, y1, x2, y2) for x1, y1, x2, y2 in rows)) for frame, rows in scaled)
 
 
-def _area(rows: Sequence[Chord]) -> float:
-    """Return the area within a tracing in pixels: that of the strips between its chords."""
-    axis, chords = np.array(rows[0]), np.array(rows[1:])
+def _measure_area(rows: Sequence[Chord]) -> float:
+    """Return the area of a tracing in pixels, by the trapezoidal rule over its chords."""
+    axis = np.array(rows[0])
+    chords = np.array(rows[1:])
+    direction = axis[2:] - axis[:2]
     widths = np.hypot(*(chords[:, 2:] - chords[:, :2]).T)
-    along = (chords[:, :2] + chords[:, 2:]) / 2 @ (axis[2:] - axis[:2]) / (np.hypot(*(axis[2:] - axis[:2])) or 1)
-    order = along.argsort()
-    return float(np.diff(along[order]) @ (widths[order][1:] + widths[order][:-1]) / 2)
+    midpoints = (chords[:, :2] + chords[:, 2:]) / 2
+    positions = midpoints @ direction / (np.hypot(*direction) or 1)  # along the long axis
+    order = positions.argsort()
+    return float(np.diff(positions[order]) @ (widths[order][1:] + widths[order][:-1]) / 2)
 
 
 def _name_phases(traces: Traces) -> dict[str, str]:
     """Return the frames of end diastole and end systole: those with the largest and the smallest tracing."""
-    by_area = sorted(traces, key=lambda trace: _area(trace[1]))
+    by_area = sorted(traces, key=lambda trace: _measure_area(trace[1]))
     return {"ed_frame": str(by_area[-1][0]), "es_frame": str(by_area[0][0])} if len(traces) > 1 else {}
 
 
 def read_tracings(source: Source, frames: Sequence[int]) -> Array:
-    """Draw the masks of traced frames, uint8 [T,H,W]: 1 inside the left ventricle.
+    """Rasterise the masks of traced frames, uint8 [T,H,W]: 1 inside the left ventricle.
 
     Raises:
         DataError: if the video, which determines the size of the masks, cannot be read.
     """
     size = _read_size(FileVersion.of(source.paths[0]))
     rows = dict(source.options)
-    return np.stack([draw_tracing(rows[frame], size) for frame in frames])
+    return np.stack([rasterise_tracing(rows[frame], size) for frame in frames])
 
 
 @functools.lru_cache(maxsize=4096)
 def _read_size(video: FileVersion) -> tuple[int, int]:
-    """Height and width of a video; its first frame is decoded once."""
+    """Return the height and width of a video. The cache avoids decoding its first frame again."""
     return format_named("video").size(video.path)
 
 
-def draw_tracing(rows: Sequence[Chord], size: tuple[int, int]) -> Array:
-    """Draw one tracing exactly as EchoNet-Dynamic does: uint8 [H,W].
+def rasterise_tracing(rows: Sequence[Chord], size: tuple[int, int]) -> Array:
+    """Rasterise one tracing exactly as EchoNet-Dynamic does: uint8 [H,W].
 
     The corners are the left ends of the chords, going down, then their right ends, going up, without the long axis (the
     first row); they are rounded to pixels (half to even). A pixel is inside by the even-odd rule, or if the outline
@@ -272,18 +284,21 @@ def draw_tracing(rows: Sequence[Chord], size: tuple[int, int]) -> Array:
     chords = np.rint(np.asarray(rows, np.float64)[1:]).astype(np.int64)
     x = np.concatenate([chords[:, 0], chords[::-1, 2]])
     y = np.concatenate([chords[:, 1], chords[::-1, 3]])
-    out = np.zeros(size, np.uint8)
-    top, left = max(0, int(y.min())), max(0, int(x.min()))
-    bottom, right = min(size[0], int(y.max()) + 1), min(size[1], int(x.max()) + 1)
+    mask = np.zeros(size, np.uint8)
+    top = max(0, int(y.min()))
+    left = max(0, int(x.min()))
+    bottom = min(size[0], int(y.max()) + 1)
+    right = min(size[1], int(x.max()) + 1)
     if top < bottom and left < right:
         py, px = np.mgrid[top:bottom, left:right]
-        out[top:bottom, left:right] = _inside(px[..., None], py[..., None], x, y)
-    return out
+        mask[top:bottom, left:right] = _is_inside_polygon(px[..., None], py[..., None], x, y)
+    return mask
 
 
-def _inside(px: Array, py: Array, x: Array, y: Array) -> Array:
-    """Whether points [...,1] are in or on a polygon [N], in integers: no rounding, no point is missed."""
-    x2, y2 = np.roll(x, -1), np.roll(y, -1)
+def _is_inside_polygon(px: Array, py: Array, x: Array, y: Array) -> Array:
+    """Return whether points [...,1] are in or on a polygon with vertices [N]. Integer arithmetic makes this exact."""
+    x2 = np.roll(x, -1)
+    y2 = np.roll(y, -1)
     side = (x2 - x) * (py - y) - (y2 - y) * (px - x)  # 0: on the line through the edge
     on_edge = (
         (side == 0)

@@ -1,4 +1,4 @@
-"""People who walk across a room, drawn on the fly (`medvid_standard.phantoms.gait`), nothing to download."""
+"""A synthetic data set of people who walk across a room, rendered on demand by `medvid_standard.phantoms.gait`."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -6,22 +6,22 @@ from pathlib import Path
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.folders import refuse_folder
+from medvid_standard.datasets.folders import reject_folder
 from medvid_standard.phantoms.gait import CLASSES, FPS, GaitPhantomConfig, Walk, draw_patient, render, shown_joints
 
 
 def index(root: Path | None, config: GaitPhantomConfig) -> Index:
-    """Draw the parameters of every video; pictures are drawn when they are read. The group of a case is the patient.
+    """Sample the parameters of every video; frames are rendered when they are read. Cases are grouped by patient.
 
     Target of a case: ``diagnosis``, 0 control, 1 deformity.
 
     Raises:
         DataError: if a folder was named: there is nothing to read.
     """
-    refuse_folder(root, "gait-phantom")
+    reject_folder(root, "gait-phantom")
     config.validate()
     cases = tuple(
-        _case(f"walker-{number:05d}", video, walk)
+        _make_case(f"walker-{number:05d}", video, walk)
         for number in range(config.patients)
         for video, walk in enumerate(draw_patient(config, number), start=1)
     )
@@ -29,9 +29,14 @@ def index(root: Path | None, config: GaitPhantomConfig) -> Index:
     return Index(cases=cases, outputs=(output,), synthetic=True)
 
 
-def _case(patient: str, video: int, walk: Walk) -> Case:
-    """One video of one patient."""
-    assistant = "no" if walk.assistant is None else "stands" if walk.assistant.stands else "walks"
+def _make_case(patient: str, video: int, walk: Walk) -> Case:
+    """Return the case for one video of one patient."""
+    if walk.assistant is None:
+        assistant = "no"
+    elif walk.assistant.stands:
+        assistant = "stands"
+    else:
+        assistant = "walks"
     return Case(
         case_id=f"{patient}-{video}",
         group_id=patient,
@@ -60,5 +65,5 @@ def read_gait_joints(source: Source, frames: Sequence[int]) -> Array:
 
 
 def read_gait(source: Source, frames: Sequence[int]) -> Array:
-    """Draw the requested frames, uint8 [T,H,W,3]."""
+    """Render the requested frames, uint8 [T,H,W,3]."""
     return render(source.options, frames)

@@ -1,7 +1,7 @@
-"""Read the clips of a folder ``healthy``, in any layout with masks of lesions, as clips that show none.
+"""Negative examples: clips in a folder ``healthy`` get empty masks, in any layout with masks of lesions.
 
-Except in the layout ``paired``, the folder must lie at the top of the data. ``normal`` counts too, if a class is named
-as a lesion.
+Except in the layout ``paired``, the folder must lie at the top of the data. A folder ``normal`` counts too, if a class
+has the name of a lesion.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,78 +19,85 @@ from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.masks.joined_masks import join_masks
 from medvid_standard.datasets.masks.mask_names import is_healthy
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
-from medvid_standard.datasets.masks.matching import settle
+from medvid_standard.datasets.masks.matching import resolve_masks
 from medvid_standard.datasets.name_words import has_mask_word
 from medvid_standard.datasets.stills import DECISIONS
 
-_HEALTHY = "clips without masks in a folder called healthy or normal are taken to show no class in any frame"
-_IF_ORGAN = (
+_HEALTHY_NOTE = "clips without masks in a folder called healthy or normal are taken to show no class in any frame"
+_ORGAN_ADVICE = (
     'That is wrong for an organ: rename the folder then. For a lesion, confirm it with "dataset.classes=[lesion]"'
 )
 
 
 def index_with_masks(
-    listing: Listing, cases: Sequence[Case], masks: MaskPlan | None, config: MaskConfig, *others: OutputSpec
+    listing: Listing, cases: Sequence[Case], mask_plan: MaskPlan | None, config: MaskConfig, *other_outputs: OutputSpec
 ) -> Index:
-    """Return the index of cases with mask files: check these with `settle`, and add the healthy clips."""
-    cases, outputs = settle(cases, masks, config)
-    return listing.make_index(add_healthy(cases, outputs, listing), [*outputs, *others])
+    """Return the index of cases with mask files, after `resolve_masks` and `add_healthy`."""
+    cases, outputs = resolve_masks(cases, mask_plan, config)
+    return listing.make_index(add_healthy(cases, outputs, listing), [*outputs, *other_outputs])
 
 
 def _find_healthy_folders(root: Path, cases: Sequence[Case], classes: tuple[str, ...]) -> list[PairedFolder]:
     """Return the folders, with those below them, whose clips show none of these classes.
 
-    Nothing may have been drawn in them. Data of organs often have a folder ``normal``, so that name counts only beside
-    a class that is named as a lesion.
+    They must not contain any annotation. Data sets of organs often have a folder ``normal``, so that name counts only
+    if a class has the name of a lesion.
     """
-    named = [each for each in list_folders(root) if is_healthy(each.name) and not is_result(each)]
-    if any(map(names_organ, classes)) or any(has_mask_word(each.name) for each in named):
+    candidates = [folder for folder in list_folders(root) if is_healthy(folder.name) and not is_result(folder)]
+    if any(map(names_organ, classes)) or any(has_mask_word(folder.name) for folder in candidates):
         return []
     if not any(map(names_lesion, classes)):
-        named = [each for each in named if "healthy" in each.name.lower()]
-    drawn = [Path(path) for case in cases if case.mask_count for path in case.streams["video"].paths[:1]]
-    found = []
-    for top in named:
-        if not any(top in path.parents for path in drawn):
-            folders = list(walk_pairs(top))
-            found += [] if any(folder.masks or folder.offered for folder in folders) else folders
-    return found
+        candidates = [folder for folder in candidates if "healthy" in folder.name.lower()]
+    annotated_paths = [Path(path) for case in cases if case.mask_count for path in case.streams["video"].paths[:1]]
+    healthy_folders = []
+    for candidate in candidates:
+        if any(candidate in path.parents for path in annotated_paths):
+            continue
+        folders = list(walk_pairs(candidate))
+        if not any(folder.masks or folder.mask_candidates for folder in folders):
+            healthy_folders += folders
+    return healthy_folders
 
 
 def add_healthy(cases: list[Case], outputs: Sequence[OutputSpec], listing: Listing) -> list[Case]:
-    """Beside masks of lesions, add the clips of a folder ``healthy`` to the cases. A fixed test set stays as it is."""
-    masks = masks_of(outputs)
-    if masks is None or not listing.root.is_dir():
+    """Return the cases plus the clips of a folder ``healthy``. With a fixed split, these default to training."""
+    mask_output = masks_of(outputs)
+    if mask_output is None or not listing.root.is_dir():
         return cases
-    folders = _find_healthy_folders(listing.root, cases, masks.classes)
-    known = {case.case_id: case for case in cases}
-    if not folders or len(known) < len(cases):  # `make_index` refuses a name that stands for two clips
+    folders = _find_healthy_folders(listing.root, cases, mask_output.classes)
+    case_by_id = {case.case_id: case for case in cases}
+    if not folders or len(case_by_id) < len(cases):  # `make_index` refuses a name that stands for two clips
         return cases
     patients: dict[str, set[str]] = {}
     for case in cases:
         patients.setdefault(case.group_id.rpartition("/")[2], set()).add(case.group_id)
-    is_divided = any(case.split for case in cases)
-    healthy = Listing(listing.root, listing.layout)  # apart, or the notes on cases.csv would come twice
-    for case, _ in list_cases(healthy, folders, None, others=[*known, *listing.skipped, *listing.unwanted]):
-        split = (case.split or "train") if is_divided else None
-        # These remarks name a setting that few layouts have.
+    has_fixed_split = any(case.split for case in cases)
+    healthy_listing = Listing(listing.root, listing.layout)  # separate, to avoid duplicate notes on cases.csv
+    for case, _ in list_cases(
+        healthy_listing, folders, None, others=[*case_by_id, *listing.skipped, *listing.unwanted]
+    ):
+        split = (case.split or "train") if has_fixed_split else None
+        # The notes about stills or frames refer to `dataset.stills`, a setting that few layouts have.
         notes = tuple(note for note in case.notes if as_remark(note).code not in DECISIONS)
-        found = replace(case, group_id=_find_patient(case, patients), split=split, notes=notes)
-        known[case.case_id] = declare_healthy(known.get(case.case_id, found), masks.classes)
+        new_case = replace(case, group_id=_find_patient(case, patients), split=split, notes=notes)
+        case_by_id[case.case_id] = declare_healthy(case_by_id.get(case.case_id, new_case), mask_output.classes)
         listing.skipped.pop(case.case_id, None)
         listing.unwanted.pop(case.case_id, None)
-    listing.skipped |= healthy.skipped
-    listing.unannotated -= healthy.skipped.keys()
-    return list(known.values())
+    listing.skipped |= healthy_listing.skipped
+    listing.unannotated -= healthy_listing.skipped.keys()
+    return list(case_by_id.values())
 
 
 def _find_patient(case: Case, patients: Mapping[str, set[str]]) -> str:
-    """Return the patient after whom a healthy clip or its folder is named, given the patients by their own names."""
-    namesakes = patients.get(case.group_id.partition("/")[2].partition("/")[0], set())
-    return min(namesakes) if len(namesakes) == 1 else case.group_id
+    """Return the existing patient whose name a healthy clip or its folder has, or else the clip's own group.
+
+    ``patients`` maps the last component of a group id to all group ids that end in it.
+    """
+    matches = patients.get(case.group_id.partition("/")[2].partition("/")[0], set())
+    return min(matches) if len(matches) == 1 else case.group_id
 
 
 def declare_healthy(case: Case, classes: tuple[str, ...]) -> Case:
-    """Return a case whose masks are all empty, with a remark that says so."""
-    note = Remark("note", _HEALTHY) if any(map(names_lesion, classes)) else f"{_HEALTHY}. {_IF_ORGAN}"
+    """Return the case with empty masks in all frames, and a note about this assumption."""
+    note = Remark("note", _HEALTHY_NOTE) if any(map(names_lesion, classes)) else f"{_HEALTHY_NOTE}. {_ORGAN_ADVICE}"
     return join_masks(replace(case, notes=(*case.notes, note)), [], plan(MaskConfig(classes=classes)))

@@ -1,4 +1,6 @@
-"""Questions that only motion can answer, drawn on the fly (`medvid_standard.phantoms.motion`): nothing to download.
+"""Synthetic echo tasks that can only be solved from motion, rendered on demand by `medvid_standard.phantoms.motion`.
+
+The setting ``question`` selects the task:
 
 | question | task and output | a case |
 | --- | --- | --- |
@@ -22,7 +24,7 @@ import numpy.typing as npt
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.folders import refuse_folder
+from medvid_standard.datasets.folders import reject_folder
 from medvid_standard.phantoms import rhythm as rhythms
 from medvid_standard.phantoms.motion import (
     EJECTION_LIMITS,
@@ -50,9 +52,9 @@ OUTPUTS = {
 """The outputs to predict, by question."""
 
 _VIEWS = {"apical": (0.0, 0.3), "medial": (-0.2, 0.5), "lateral": (0.2, 0.7)}
-"""The views of a study: the tilt of the probe in radians, and how often it misses the heart."""
+"""The views of a study: the tilt of the probe in radians, and the probability that it misses the heart."""
 
-_AJAR = 0.35  # the mitral valve in diastasis
+_PARTIAL_VALVE_OPENING = 0.35  # the opening of the mitral valve in diastasis, the rest period of diastole
 _DAY_S = 86_400.0
 _YEAR_S = 365.25 * _DAY_S
 
@@ -71,39 +73,40 @@ class Film:
 
 
 def index(root: Path | None, config: MotionPhantomConfig) -> Index:
-    """Draw the parameters of every case; pictures are drawn when they are read. The group of a case is the patient.
+    """Sample the parameters of every case; frames are rendered when they are read. Cases are grouped by patient.
 
     Raises:
         DataError: if a folder was named: there is nothing to read.
     """
-    refuse_folder(root, "motion-phantom")
+    reject_folder(root, "motion-phantom")
     config.validate()
-    draw = {
-        "order": _order,
-        "ejection_fraction": _ejection_fraction,
-        "study": _study,
-        "arrhythmia": _arrhythmia,
-        "stall": _stall,
-        "phase": _phase,
-        "progression": _progression,
+    make_cases = {
+        "order": _make_order_cases,
+        "ejection_fraction": _make_ejection_fraction_cases,
+        "study": _make_study_cases,
+        "arrhythmia": _make_arrhythmia_cases,
+        "stall": _make_stall_cases,
+        "phase": _make_phase_cases,
+        "progression": _make_progression_cases,
     }[config.question]
-    cases = tuple(case for number in range(config.patients) for case in draw(_Patient(config, number)))
+    cases = tuple(case for number in range(config.patients) for case in make_cases(_Patient(config, number)))
     return Index(cases=cases, outputs=(OUTPUTS[config.question],), synthetic=True)
 
 
 def read_film(source: Source, frames: Sequence[int]) -> Array:
-    """Draw the requested frames, uint8 [T,H,W]."""
+    """Render the requested frames, uint8 [T,H,W]."""
     film: Film = source.options
     video = np.concatenate([render(recording) for recording in film.recordings])
-    wanted = [film.order[frame] for frame in frames] if film.order else list(frames)
-    return video[wanted]
+    indices = [film.order[frame] for frame in frames] if film.order else list(frames)
+    return video[indices]
 
 
 class _Patient:
-    """What the draws for one patient share."""
+    """The random generator and sampled parameters that all cases of one synthetic patient share."""
 
     def __init__(self, config: MotionPhantomConfig, number: int) -> None:
-        self.config, self.number = config, number
+        self.config = config
+        self.number = number
         self.rng = np.random.default_rng([config.seed, number])
         self.anatomy = draw_anatomy(self.rng, config)
         self.ejection_fraction = float(self.rng.uniform(*config.ejection_fraction))
@@ -115,30 +118,34 @@ class _Patient:
         return frame_times(self.config, self.anatomy.heart_rate_bpm)
 
     @property
-    def regular(self) -> rhythms.Rhythm:
+    def regular_rhythm(self) -> rhythms.Rhythm:
         return rhythms.regular(self.anatomy.heart_rate_bpm, self.config.length[1], self.phase)
 
     @property
-    def abnormal(self) -> bool:
+    def is_abnormal(self) -> bool:
         """Steps of the golden ratio spread the abnormal cases evenly, so that even a few cases include both kinds."""
         start = float(np.random.default_rng(self.config.seed).random())
         return (start + self.number * 0.6180339887498949) % 1.0 < self.config.abnormal_fraction
 
-    def stream(self, visit: int = 0) -> tuple[int, ...]:
-        """A random stream other than that of the parameters."""
+    def get_seed(self, visit: int = 0) -> tuple[int, ...]:
+        """Return the seed for rendering a visit, which is independent of the generator of the parameters."""
         return (self.config.seed, self.number, visit + 1)
 
     def record(
         self, rhythm: rhythms.Rhythm, heart_time_s: rhythms.Doubles | None = None, opening: float | None = None
     ) -> Recording:
-        """One clip of this patient."""
-        return record(self.config, self.anatomy, self.ejection_fraction, rhythm, self.stream(), heart_time_s, opening)
+        """Return one recording of this patient."""
+        return record(self.config, self.anatomy, self.ejection_fraction, rhythm, self.get_seed(), heart_time_s, opening)
 
 
-def _case(patient: _Patient, name: str, film: Film, **known: Any) -> Case:
-    """The case of one film with its ``known`` answers; its metadata are extended."""
+def _make_case(patient: _Patient, name: str, film: Film, **case_fields: Any) -> Case:
+    """Return the case of a film. ``case_fields`` are further fields of `Case`, such as targets and metadata."""
     heart = film.recordings[0].heart
-    metadata = {"vendor": heart.vendor, "heart_rate_bpm": f"{heart.heart_rate_bpm:.1f}", **known.pop("metadata", {})}
+    metadata = {
+        "vendor": heart.vendor,
+        "heart_rate_bpm": f"{heart.heart_rate_bpm:.1f}",
+        **case_fields.pop("metadata", {}),
+    }
     return Case(
         case_id=name,
         group_id=patient.name,
@@ -148,151 +155,168 @@ def _case(patient: _Patient, name: str, film: Film, **known: Any) -> Case:
         view="A4C",
         streams={"video": Source(reader=f"{__name__}:read_film", options=film)},
         metadata=metadata,
-        **known,
+        **case_fields,
     )
 
 
-def _order(patient: _Patient) -> list[Case]:
-    """Three cases with exactly the same frames: nothing that ignores their order can tell them apart."""
-    recording = patient.record(patient.regular)
+def _make_order_cases(patient: _Patient) -> list[Case]:
+    """Return three cases with exactly the same frames, so that only a model that uses their order can separate them."""
+    recording = patient.record(patient.regular_rhythm)
     forward = tuple(range(recording.heart.frames))
     orders = (forward, forward[::-1], shuffled(patient.rng, len(forward)))
     return [
-        _case(patient, f"{patient.name}-{name}", Film((recording,), order), targets={"order": number})
+        _make_case(patient, f"{patient.name}-{name}", Film((recording,), order), targets={"order": number})
         for number, (name, order) in enumerate(zip(ORDERS, orders, strict=True))
     ]
 
 
-def shuffled(rng: np.random.Generator, frames: int) -> tuple[int, ...]:
-    """Draw an order that is not a beat at any speed, direction or start: its steps are unequal.
+def shuffled(rng: np.random.Generator, num_frames: int) -> tuple[int, ...]:
+    """Sample a permutation of frames that is not a heartbeat at any speed, direction or start: its steps are unequal.
 
     No step from frame to frame, counted around the beat, covers more than a quarter of the positions (at least two).
     """
     while True:
-        order = rng.permutation(frames)
-        steps = np.diff(order) % frames
-        if np.bincount(steps).max() <= max(2, frames // 4):
+        order = rng.permutation(num_frames)
+        steps = np.diff(order) % num_frames
+        if np.bincount(steps).max() <= max(2, num_frames // 4):
             return tuple(order.tolist())
 
 
-def _ejection_fraction(patient: _Patient) -> list[Case]:
-    recording = patient.record(patient.regular)
+def _make_ejection_fraction_cases(patient: _Patient) -> list[Case]:
+    recording = patient.record(patient.regular_rhythm)
     heart = recording.heart
-    truth = {"ejection_fraction": recording.ejection_fraction}
+    targets = {"ejection_fraction": recording.ejection_fraction}
     metadata = {"edv_ml": f"{heart.edv_ml:.1f}", "esv_ml": f"{heart.esv_ml:.1f}"}
-    return [_case(patient, patient.name, Film((recording,)), targets=truth, metadata=metadata)]
+    return [_make_case(patient, patient.name, Film((recording,)), targets=targets, metadata=metadata)]
 
 
-def _study(patient: _Patient) -> list[Case]:
-    """Two to six clips of one heart; views repeat or are missing. At least one shows the heart, the others may not."""
-    rng, config, cases = patient.rng, patient.config, []
-    count = int(rng.integers(2, 7))
-    sure = int(rng.integers(count))
-    for number in range(count):
+def _make_study_cases(patient: _Patient) -> list[Case]:
+    """Return two to six clips of one heart, in random views. At least one shows the heart; others may be only noise."""
+    rng = patient.rng
+    config = patient.config
+    cases = []
+    num_clips = int(rng.integers(2, 7))
+    guaranteed_clip = int(rng.integers(num_clips))
+    for number in range(num_clips):
         view = str(rng.choice(list(_VIEWS)))
-        tilt, misses = _VIEWS[view]
+        tilt, miss_probability = _VIEWS[view]
         anatomy = replace(patient.anatomy, tilt_rad=patient.anatomy.tilt_rad + tilt).shifted(rng)
         rhythm = rhythms.regular(anatomy.heart_rate_bpm, config.length[1], float(rng.uniform()))
-        missed = rng.random() < misses and number != sure
-        # under the noise lies a heart that is the same for any answer
+        is_missed = rng.random() < miss_probability and number != guaranteed_clip
+        # A missed heart gets a constant ejection fraction, so that the noise cannot leak the target.
         recording = record(
-            config, anatomy, 50.0 if missed else patient.ejection_fraction, rhythm, patient.stream(number)
+            config, anatomy, 50.0 if is_missed else patient.ejection_fraction, rhythm, patient.get_seed(number)
         )
-        if missed:
+        if is_missed:
             hidden = replace(recording.heart, hidden=tuple(range(recording.heart.frames)))
             recording = replace(recording, heart=hidden, noise_db=config.noise_db + 20.0)
-        case = _case(
+        case = _make_case(
             patient,
             f"{patient.name}-{number}",
             Film((recording,)),
             study_id=patient.name,
             targets={"ejection_fraction": patient.ejection_fraction},
-            metadata={"shows": "noise" if missed else "heart"},
+            metadata={"shows": "noise" if is_missed else "heart"},
         )
         cases.append(replace(case, view=view))
     return cases
 
 
-def _arrhythmia(patient: _Patient) -> list[Case]:
-    """Regular beats (within 2 %), one early beat with a compensatory pause, or intervals that are all different.
+def _make_arrhythmia_cases(patient: _Patient) -> list[Case]:
+    """Return a clip with regular beats (within 2 %), one early beat and a compensatory pause, or irregular intervals.
 
     The early beat replaces one whose predecessor and next normal beat are both in the clip: its frames, including the
     pause, are abnormal. In an irregular rhythm, all frames are abnormal.
     """
-    rng, beats, phase = patient.rng, patient.config.length[1], patient.phase
+    rng = patient.rng
+    beats = patient.config.length[1]
     intervals = 1.0 + 0.02 * rng.standard_normal(beats + 2)
-    early, kind = -1, "normal"
-    if patient.abnormal:
+    early_beat = -1
+    kind = "normal"
+    if patient.is_abnormal:
         kind = str(rng.choice(["premature", "irregular"]))
     if kind == "premature":
-        early = int(rng.integers(2, beats))
+        early_beat = int(rng.integers(2, beats))
         coupling = float(rng.uniform(0.65, 0.8))
-        intervals[early - 1], intervals[early] = coupling, 2.0 - coupling
+        intervals[early_beat - 1] = coupling
+        intervals[early_beat] = 2.0 - coupling
     elif kind == "irregular":
         intervals = rng.uniform(0.65, 1.35, 2 * beats + 3)
-    rhythm = rhythms.from_intervals(patient.anatomy.heart_rate_bpm, intervals, phase)
-    wrong = rhythm.beat(patient.times_s) == early if kind != "irregular" else np.ones(len(patient.times_s), bool)
-    return [_anomaly(patient, "arrhythmia", patient.record(rhythm), wrong, kind)]
+    rhythm = rhythms.from_intervals(patient.anatomy.heart_rate_bpm, intervals, patient.phase)
+    if kind == "irregular":
+        is_abnormal = np.ones(len(patient.times_s), bool)
+    else:
+        is_abnormal = rhythm.beat(patient.times_s) == early_beat
+    return [_make_anomaly_case(patient, "arrhythmia", patient.record(rhythm), is_abnormal, kind)]
 
 
-def _stall(patient: _Patient) -> list[Case]:
-    """Regular beats, in half of the cases with a stop of a quarter to half a beat in mid-ejection or mid-filling.
+def _make_stall_cases(patient: _Patient) -> list[Case]:
+    """Return a clip of regular beats. If abnormal, it stops for 0.25 to 0.5 beats in mid-ejection or mid-filling.
 
     Every beat passes through the volume at which it stops, and hearts also rest in diastasis: only a rest at the wrong
     moment is abnormal. Frames that show the stop are abnormal.
     """
-    rng, rhythm, times = patient.rng, patient.regular, patient.times_s
+    rng = patient.rng
+    rhythm = patient.regular_rhythm
+    times = patient.times_s
     frames, beats = patient.config.length
-    wrong = np.zeros(frames, bool)
-    shown = times
-    if patient.abnormal:
-        each = frames / beats
-        count = int(rng.integers(max(3, round(0.25 * each)), max(3, round(0.5 * each)) + 1))
+    is_abnormal = np.zeros(frames, bool)
+    heart_times = times
+    if patient.is_abnormal:
+        frames_per_beat = frames / beats
+        stall_frames = int(
+            rng.integers(max(3, round(0.25 * frames_per_beat)), max(3, round(0.5 * frames_per_beat)) + 1)
+        )
         step = float(times[1])
-        moments = np.linspace(0.5 * each * step, (frames - count - 1) * step, 2000)
+        moments = np.linspace(0.5 * frames_per_beat * step, (frames - stall_frames - 1) * step, 2000)
         fullness = rhythm.fullness(moments)
         stop = float(rng.choice(moments[(fullness > 0.2) & (fullness < 0.65)]))
-        wrong = (times >= stop) & (times < stop + count * step)
-        shown = np.where(times < stop, times, np.maximum(times - count * step, stop))
-    recording = patient.record(rhythm, heart_time_s=shown)
-    return [_anomaly(patient, "stall", recording, wrong, "stall" if patient.abnormal else "normal")]
+        is_abnormal = (times >= stop) & (times < stop + stall_frames * step)
+        heart_times = np.where(times < stop, times, np.maximum(times - stall_frames * step, stop))
+    recording = patient.record(rhythm, heart_time_s=heart_times)
+    return [_make_anomaly_case(patient, "stall", recording, is_abnormal, "stall" if patient.is_abnormal else "normal")]
 
 
-def _anomaly(patient: _Patient, output: str, recording: Recording, wrong: npt.NDArray[np.bool_], kind: str) -> Case:
-    return _case(
+def _make_anomaly_case(
+    patient: _Patient, output: str, recording: Recording, is_abnormal: npt.NDArray[np.bool_], kind: str
+) -> Case:
+    return _make_case(
         patient,
         patient.name,
         Film((recording,)),
         stratum=kind,
-        targets={output: int(wrong.any())},
-        frame_targets={output: tuple(wrong.astype(float).tolist())},
+        targets={output: int(is_abnormal.any())},
+        frame_targets={output: tuple(is_abnormal.astype(float).tolist())},
     )
 
 
-def _phase(patient: _Patient) -> list[Case]:
-    """Systole or diastole; the mitral valve is kept partly open, otherwise it would distinguish them in every frame."""
-    recording = patient.record(patient.regular, opening=_AJAR)
-    diastole = ~patient.regular.systole(patient.times_s)
+def _make_phase_cases(patient: _Patient) -> list[Case]:
+    """Return a clip with systole or diastole per frame. The mitral valve stays partly open, so it is no shortcut."""
+    recording = patient.record(patient.regular_rhythm, opening=_PARTIAL_VALVE_OPENING)
+    diastole = ~patient.regular_rhythm.systole(patient.times_s)
     phases = {"phase": tuple(diastole.astype(float).tolist())}
-    return [_case(patient, patient.name, Film((recording,)), frame_targets=phases)]
+    return [_make_case(patient, patient.name, Film((recording,)), frame_targets=phases)]
 
 
-def _progression(patient: _Patient) -> list[Case]:
-    """The visits so far; the target is the ejection fraction at the next, ``visit_time`` seconds after the first.
+def _make_progression_cases(patient: _Patient) -> list[Case]:
+    """Return a history of visits. The target is the next visit's ejection fraction, at ``visit_time`` seconds.
 
     Each patient has an individual drift. The history contains the measurements at the visits so far, with an error.
     """
-    rng, config = patient.rng, patient.config
-    visits = int(rng.integers(config.visits[0], config.visits[1] + 1))
-    gap = config.visit_interval_days * _DAY_S
-    starts = np.concatenate([[0.0], np.cumsum(gap * np.append(rng.uniform(0.5, 1.5, visits - 1), 1.0))])
+    rng = patient.rng
+    config = patient.config
+    num_visits = int(rng.integers(config.visits[0], config.visits[1] + 1))
+    interval_s = config.visit_interval_days * _DAY_S
+    starts = np.concatenate([[0.0], np.cumsum(interval_s * np.append(rng.uniform(0.5, 1.5, num_visits - 1), 1.0))])
     slope = float(rng.normal(*config.slope_per_year))
-    course = patient.ejection_fraction + slope * starts / _YEAR_S + config.visit_noise * rng.standard_normal(visits + 1)
+    course = (
+        patient.ejection_fraction + slope * starts / _YEAR_S + config.visit_noise * rng.standard_normal(num_visits + 1)
+    )
     course = np.clip(course, *EJECTION_LIMITS)
-    recordings = tuple(_visit(patient, number, float(course[number])) for number in range(visits))
-    measured = course[:-1] + config.measurement_noise * rng.standard_normal(visits)
+    recordings = tuple(_record_visit(patient, number, float(course[number])) for number in range(num_visits))
+    measured = course[:-1] + config.measurement_noise * rng.standard_normal(num_visits)
     next_s = float(starts[-1])
-    case = _case(
+    case = _make_case(
         patient,
         patient.name,
         Film(recordings),
@@ -300,14 +324,15 @@ def _progression(patient: _Patient) -> list[Case]:
         times_s=tuple((starts[:-1, None] + patient.times_s).ravel().tolist()),
         targets={"next_ejection_fraction": float(course[-1])},
         history={"next_ejection_fraction": tuple(zip(starts[:-1].tolist(), measured.tolist(), strict=True))},
-        metadata={"slope_per_year": f"{slope:.3f}", "visits": str(visits)},
+        metadata={"slope_per_year": f"{slope:.3f}", "visits": str(num_visits)},
     )
     return [case]
 
 
-def _visit(patient: _Patient, number: int, ejection_fraction: float) -> Recording:
-    """One recording of a history: the same heart with the probe repositioned, starting anywhere in the beat."""
-    rng, config = patient.rng, patient.config
+def _record_visit(patient: _Patient, number: int, ejection_fraction: float) -> Recording:
+    """Return one visit's recording: the same heart with the probe repositioned, starting anywhere in the beat."""
+    rng = patient.rng
+    config = patient.config
     anatomy: Anatomy = patient.anatomy.shifted(rng)
     rhythm = rhythms.regular(anatomy.heart_rate_bpm, config.length[1], float(rng.uniform()))
-    return record(config, anatomy, ejection_fraction, rhythm, patient.stream(number))
+    return record(config, anatomy, ejection_fraction, rhythm, patient.get_seed(number))

@@ -19,7 +19,7 @@ from medvid.media.frames import SUFFIXES
 from medvid.settings.parsing import quoted_setting
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.errors import DataError, did_you_mean
-from medvid_standard.datasets.folders import labelled_frames, list_files, list_folders, require_folder
+from medvid_standard.datasets.folders import find_labelled_frames, list_files, list_folders, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.case_table import apply_case_row, read_cases
@@ -28,7 +28,8 @@ from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
 from medvid_standard.formats import class_masks
 
 LAYOUT = "<case>/<number>_frame.png with <number>_<class>.png for each class, or <number>_mask.png"
-_FRAME, _INDEX = "frame", "mask"
+_FRAME = "frame"
+_INDEX = "mask"  # the kind of mask file that holds class indices
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,8 +45,8 @@ class OvarianConfig(MaskConfig):
 
 
 @dataclass(frozen=True)
-class _Files:
-    """The files of one case: frames by number, and masks by number and kind."""
+class _CaseFiles:
+    """The files of one case: frames by number, and masks by number and kind (the end of the file name)."""
 
     frames: Mapping[str, Path]
     masks: Mapping[str, Mapping[str, Path]]
@@ -57,8 +58,10 @@ class _Files:
 
 
 def can_read(root: Path) -> bool:
-    """Whether the first folder with files in it contains a ``…_frame`` image."""
-    for folder in list_folders(root) if root.is_dir() else ():
+    """Return whether the first folder with files in it contains a ``…_frame`` image."""
+    if not root.is_dir():
+        return False
+    for folder in list_folders(root):
         if list_files(folder, SUFFIXES) and _is_case(folder):
             return bool(list_frames(folder))
     return False
@@ -82,28 +85,31 @@ def index(root: Path | None, config: OvarianConfig) -> Index:
         ConfigError: if class names and mask values do not fit.
     """
     root = require_folder(root, LAYOUT)
-    files = {folder.name: _files(folder) for folder in list_folders(root) if _is_case(folder)}
-    kinds = {kind for found in files.values() for kind in found.kinds} - {_INDEX}
-    if kinds and (new := NewData.get_current()) and config.classes == OvarianConfig.classes:
-        known, objects = new.list_classes("segmentation"), sorted(kinds - {"background"})
-        config = replace(config, classes=known if {*objects} <= {*known} else ("background", *objects))
-    masks = plan(config)
-    names = masks.classes if len(masks.classes) > 1 else ("background", *masks.classes)
+    files = {folder.name: _group_files(folder) for folder in list_folders(root) if _is_case(folder)}
+    kinds = {kind for case_files in files.values() for kind in case_files.kinds} - {_INDEX}
+    new_data = NewData.get_current()
+    if kinds and new_data and config.classes == OvarianConfig.classes:
+        model_classes = new_data.list_classes("segmentation")
+        foreground = sorted(kinds - {"background"})
+        classes = model_classes if set(foreground) <= set(model_classes) else ("background", *foreground)
+        config = replace(config, classes=classes)
+    mask_plan = plan(config)
+    names = mask_plan.classes if len(mask_plan.classes) > 1 else ("background", *mask_plan.classes)
     _check_kinds(files, names, root)
     listing = Listing(root, LAYOUT)
     table = read_cases(root, list(files), listing.notes)
     cases = []
     with together() as checked:
-        for name, found in files.items():
-            if not found.frames:
+        for name, case_files in files.items():
+            if not case_files.frames:
                 listing.skipped[name] = "the folder holds no <number>_frame images"
                 continue
             with checked():
-                cases.append(apply_case_row(_case(name, found, names, masks), table.get(name, {})))
-    return index_with_masks(listing, cases, masks, config)
+                cases.append(apply_case_row(_make_case(name, case_files, names, mask_plan), table.get(name, {})))
+    return index_with_masks(listing, cases, mask_plan, config)
 
 
-def _files(folder: Path) -> _Files:
+def _group_files(folder: Path) -> _CaseFiles:
     """Sort the images of a case by number and kind.
 
     Raises:
@@ -117,22 +123,22 @@ def _files(folder: Path) -> _Files:
             frames[number] = path
         elif kind:
             masks.setdefault(number, {})[kind] = path
-    stray = [path for number, found in masks.items() if number not in frames for path in found.values()]
-    if stray:
+    orphans = [path for number, by_kind in masks.items() if number not in frames for path in by_kind.values()]
+    if orphans:
         raise DataError(
-            f"{folder}: the mask {stray[0].name} belongs to no frame: there is no "
-            f"{stray[0].stem.partition('_')[0]}_frame image. Number masks like their frames, or add the frame."
+            f"{folder}: the mask {orphans[0].name} belongs to no frame: there is no "
+            f"{orphans[0].stem.partition('_')[0]}_frame image. Number masks like their frames, or add the frame."
         )
-    return _Files(frames, masks)
+    return _CaseFiles(frames, masks)
 
 
-def _check_kinds(files: Mapping[str, _Files], names: Sequence[str], root: Path) -> None:
-    """Refuse masks of unnamed classes, and foreground classes without any file.
+def _check_kinds(files: Mapping[str, _CaseFiles], names: Sequence[str], root: Path) -> None:
+    """Reject masks of unnamed classes, and foreground classes without any file.
 
     Raises:
         DataError: naming one class.
     """
-    found = {kind for case in files.values() for kind in case.kinds}
+    present_kinds = {kind for case in files.values() for kind in case.kinds}
     unknown = {kind: name for name, case in files.items() for kind in sorted(case.kinds - {*names, _INDEX})}
     if unknown:
         kind, name = next(iter(unknown.items()))
@@ -140,36 +146,39 @@ def _check_kinds(files: Mapping[str, _Files], names: Sequence[str], root: Path) 
             f"{root / name} holds masks of {kind!r}, which is not a class.{did_you_mean(kind, names)} Name all "
             f"classes, background first: {quoted_setting('dataset.classes', [*names, *unknown])}."
         )
-    if _INDEX in found or not found or NewData.get_current():  # only training needs every class
+    if _INDEX in present_kinds or not present_kinds or NewData.get_current():  # only training needs every class
         return
     for name in names[1:]:
-        if name not in found:
+        if name not in present_kinds:
             raise DataError(
-                f"No case in {root} has a mask of {name!r} (<number>_{name}.png).{did_you_mean(name, sorted(found))} "
-                f"Found: {', '.join(sorted(found)) or 'no mask'}. Correct dataset.classes."
+                f"No case in {root} has a mask of {name!r} "
+                f"(<number>_{name}.png).{did_you_mean(name, sorted(present_kinds))} Found: "
+                f"{', '.join(sorted(present_kinds)) or 'no mask'}. Correct dataset.classes."
             )
 
 
-def _case(name: str, files: _Files, names: Sequence[str], masks: MaskPlan) -> Case:
-    """One clinical case.
+def _make_case(name: str, files: _CaseFiles, names: Sequence[str], mask_plan: MaskPlan) -> Case:
+    """Return the case of one folder.
 
     Raises:
         DataError: some of its masks contain class numbers, and some are separate files per class.
     """
-    indexed = _INDEX in files.kinds
-    if indexed and (other := min(files.kinds - {_INDEX}, default="")):
+    has_index_masks = _INDEX in files.kinds
+    if has_index_masks and (other := min(files.kinds - {_INDEX}, default="")):
         folder = next(iter(files.frames.values())).parent
         raise DataError(f"{folder} has masks of class numbers (…_mask) and of one class (…_{other}). Keep one kind.")
-    of_frame = [files.masks.get(number, {}) for number in files.frames]
-    case = masks.make_case(name, [*files.frames.values()], tuple(str(own.get(_INDEX, "")) for own in of_frame), None)
-    if indexed:
+    frame_masks = [files.masks.get(number, {}) for number in files.frames]
+    case = mask_plan.make_case(
+        name, [*files.frames.values()], tuple(str(by_kind.get(_INDEX, "")) for by_kind in frame_masks), None
+    )
+    if has_index_masks:
         return case
     source = Source(
         reader=class_masks.READER,
-        paths=tuple(str(own.get(kind, "")) for own in of_frame for kind in names),
+        paths=tuple(str(by_kind.get(kind, "")) for by_kind in frame_masks for kind in names),
         values=tuple(range(len(names))),
         configured=True,
-        options="resize" if masks.resize else None,
+        options="resize" if mask_plan.resize else None,
     )
-    labelled = labelled_frames(["labelled" if own else "" for own in of_frame])
+    labelled = find_labelled_frames(["labelled" if by_kind else "" for by_kind in frame_masks])
     return replace(case, streams={**case.streams, "mask": source}, labelled=labelled)

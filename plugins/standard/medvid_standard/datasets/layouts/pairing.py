@@ -1,4 +1,8 @@
-"""Pair the pictures and videos of any tree of folders with their masks, and tell their clips and patients."""
+"""Pair the images and videos in any folder tree with their masks, and group them into clips and patients.
+
+A *role* is a word in a name that only describes the kind of content, such as ``images`` or ``masks``. Names are
+compared without these words (`strip_roles`), so that ``train_images`` matches ``train_masks``.
+"""
 
 import itertools
 import re
@@ -24,121 +28,143 @@ from medvid_standard.datasets.masks.mask_names import (
     is_healthy,
     strip_roles,
 )
-from medvid_standard.datasets.media import name_in
+from medvid_standard.datasets.media import get_relative_name
 from medvid_standard.datasets.name_words import has_mask_word, split_words
 from medvid_standard.datasets.recordings import drop_other_streams, find_recordings
 from medvid_standard.datasets.stills import Stills, divide_stills, find_numbered_folder, join_namesakes
 
-_DEPTH = 6
-_LOOKED_AT = 5
+_MAX_DEPTH = 6
+_NUM_INSPECTED = 5
 
 
 class PairedFolder(NamedTuple):
-    """The pictures and video files of a folder, the masks of each, and the mask files that were looked at."""
+    """The images and videos of a folder, the masks of each, and all files that were considered as masks."""
 
-    pictures: list[Path]
+    images: list[Path]
     videos: list[Path]
     masks: dict[Path, list[Path]]
-    offered: list[Path]
+    mask_candidates: list[Path]
 
 
-def walk_pairs(folder: Path, mask_folders: Sequence[Path] = (), depth: int = _DEPTH) -> Iterator[PairedFolder]:
-    """Yield a folder and those below it, given the folders that hold its masks in the same arrangement."""
-    inside = [each for each in list_folders(folder) if not is_result(each)]
-    pictures, videos = list_files(folder, SUFFIXES), list_clips(folder)
-    names = {(), *(strip_roles(stem(each)) for each in (*inside, *videos) if not has_mask_word(each.name))}
-    of_masks = [each for each in inside if has_mask_word(each.name) and strip_roles(each.name) in names]
-    general = [*mask_folders, *(each for each in of_masks if not strip_roles(each.name))]
-    below = [each for above in general for each in list_folders(above)]
-    own = _pair_files(pictures, videos, general, [*of_masks, *below])
-    yield own
-    by_name: dict[tuple[str, ...], list[Path]] = {}
-    for each in (*of_masks, *below):
-        by_name.setdefault(strip_roles(each.name), []).append(each)
-    others = [each for each in inside if each not in of_masks]
-    drawn = [each for each in others if not is_healthy(each.name) and not has_mask_word(each.name)]
-    if len(drawn) == 1 and not own.masks:  # a single pair of folders may have any further words in their names
-        unmatched = [each for each in others if has_mask_word(each.name)]
-        if not general and len(unmatched) == 1:
-            general = unmatched
-            others.remove(*unmatched)
-        by_name.setdefault(strip_roles(drawn[0].name), general)
-    for each in others if depth else ():
-        yield from walk_pairs(each, by_name.get(strip_roles(each.name), ()), depth - 1)
+def walk_pairs(folder: Path, mask_folders: Sequence[Path] = (), depth: int = _MAX_DEPTH) -> Iterator[PairedFolder]:
+    """Yield the pairs in a folder and, recursively, in its subfolders.
+
+    Args:
+        folder: a folder of images or videos.
+        mask_folders: folders elsewhere that hold its masks, in the same directory structure.
+        depth: how many more levels to descend.
+    """
+    subfolders = [path for path in list_folders(folder) if not is_result(path)]
+    images = list_files(folder, SUFFIXES)
+    videos = list_clips(folder)
+    names = {(), *(strip_roles(stem(path)) for path in (*subfolders, *videos) if not has_mask_word(path.name))}
+    mask_subfolders = [path for path in subfolders if has_mask_word(path.name) and strip_roles(path.name) in names]
+    # A folder that is only called "masks" serves everything here, and "a_masks" only the folder or video "a".
+    generic_mask_folders = [*mask_folders, *(path for path in mask_subfolders if not strip_roles(path.name))]
+    nested_mask_folders = [path for parent in generic_mask_folders for path in list_folders(parent)]
+    paired = _pair_files(images, videos, generic_mask_folders, [*mask_subfolders, *nested_mask_folders])
+    yield paired
+
+    mask_folders_by_name: dict[tuple[str, ...], list[Path]] = {}
+    for path in (*mask_subfolders, *nested_mask_folders):
+        mask_folders_by_name.setdefault(strip_roles(path.name), []).append(path)
+    remaining = [path for path in subfolders if path not in mask_subfolders]
+    image_folders = [path for path in remaining if not is_healthy(path.name) and not has_mask_word(path.name)]
+    if len(image_folders) == 1 and not paired.masks:  # a single pair of folders matches whatever their other words
+        unmatched = [path for path in remaining if has_mask_word(path.name)]
+        if not generic_mask_folders and len(unmatched) == 1:
+            generic_mask_folders = unmatched
+            remaining.remove(unmatched[0])
+        mask_folders_by_name.setdefault(strip_roles(image_folders[0].name), generic_mask_folders)
+    if depth:
+        for subfolder in remaining:
+            yield from walk_pairs(subfolder, mask_folders_by_name.get(strip_roles(subfolder.name), ()), depth - 1)
 
 
 def _pair_files(
-    pictures: list[Path], videos: list[Path], mask_folders: list[Path], of_videos: list[Path]
+    images: list[Path], videos: list[Path], mask_folders: list[Path], video_mask_folders: list[Path]
 ) -> PairedFolder:
-    """Find the masks of a folder's files: among them, in ``mask_folders``, or as one of the folders ``of_videos``."""
-    beside = _find_masks_beside([*pictures, *videos])
-    pictures = [path for path in pictures if path not in beside]
-    videos = [path for path in videos if path not in beside]
-    offered = sorted(beside)
-    offered += [path for folder in mask_folders for path in (*list_files(folder, SUFFIXES), *list_clips(folder))]
-    owners = find_owners([*pictures, *videos], offered) | find_owners(videos, of_videos)
+    """Find the masks of a folder's files: among them, in ``mask_folders``, or as a whole folder per video."""
+    local_masks = _find_masks_beside([*images, *videos])
+    images = [path for path in images if path not in local_masks]
+    videos = [path for path in videos if path not in local_masks]
+    candidates = sorted(local_masks)
+    candidates += [path for folder in mask_folders for path in (*list_files(folder, SUFFIXES), *list_clips(folder))]
+    owners = find_owners([*images, *videos], candidates) | find_owners(videos, video_mask_folders)
     masks: dict[Path, list[Path]] = {}
-    for mask, owner in (owners or find_owners_by_number(pictures, offered)).items():
+    for mask, owner in (owners or find_owners_by_number(images, candidates)).items():
         masks.setdefault(owner, []).append(mask)
-    return PairedFolder(pictures, videos, masks, offered)
+    return PairedFolder(images, videos, masks, candidates)
 
 
 def _find_masks_beside(files: Sequence[Path]) -> set[Path]:
-    """Return the masks among some files. For a suffix such as ``_tumour``, a few of its files are looked at."""
+    """Return the masks among some files. For an unknown suffix such as ``_tumour``, a few files are opened."""
     owners = find_owners(files, files)
     by_suffix: dict[str, list[Path]] = {}
     for path, owner in owners.items():
         if not has_mask_word(stem(path)):  # a_left_mask does not show that b_left is a mask
             by_suffix.setdefault(find_suffix(owner, path), []).append(path)
-    pictures = set(owners.values()) - owners.keys()
-    found = {path for path in files if owners and has_mask_word(stem(path))} - pictures
+    images = set(owners.values()) - owners.keys()
+    masks = {path for path in files if owners and has_mask_word(stem(path))} - images
     for suffix, paths in by_suffix.items():
-        if suffix and any(path in masks_among([owners[path], path]) for path in paths[:: 1 + len(paths) // _LOOKED_AT]):
-            found.update(paths)
-    return found | {path for path, owner in owners.items() if owner in found}
+        sample = paths[:: 1 + len(paths) // _NUM_INSPECTED]
+        if suffix and any(path in masks_among([owners[path], path]) for path in sample):
+            masks.update(paths)
+    return masks | {path for path, owner in owners.items() if owner in masks}
 
 
 def list_cases(
     listing: Listing, folders: Sequence[PairedFolder], stills: Stills, others: Sequence[str] = ()
 ) -> Iterator[tuple[Case, Media]]:
-    """Yield each clip with the patient and the split that its folders, or ``cases.csv``, give it.
+    """Yield each clip as a case, with the patient and split that follow from its folders or from ``cases.csv``.
 
-    That table may also name the ``others``.
+    ``others`` are the ids of further cases that the table may list.
     """
     root = listing.root
-    found = []
-    for whole in itertools.chain.from_iterable(map(_list_clips, folders)):
-        folder = whole.paths[0].parent
-        outermost_first = [each for each in (*reversed(folder.parents), folder) if root in each.parents]
-        numbered = next(filter(None, (find_numbered_folder(each, root) for each in outermost_first)), None)
-        patient = numbered.relative_to(root).as_posix() if numbered else ""
+    clips = []
+    for undivided in itertools.chain.from_iterable(map(_list_clips, folders)):
+        folder = undivided.paths[0].parent
+        outermost_first = [ancestor for ancestor in (*reversed(folder.parents), folder) if root in ancestor.parents]
+        patient_folder = next(
+            filter(None, (find_numbered_folder(ancestor, root) for ancestor in outermost_first)), None
+        )
+        patient = patient_folder.relative_to(root).as_posix() if patient_folder else ""
         words = split_words(folder.relative_to(root).as_posix())
         split = next((SPLITS[word] for word in words if word in SPLITS), None)
-        above = itertools.takewhile(lambda each: strip_roles(each.name), outermost_first)
-        part = "/".join(each.name for each in above if not (numbered and each.is_relative_to(numbered)))
-        metadata = {"part": part} if split and whole.reader == "frames" else {}  # exports name folders after patients
-        for media in divide_stills(whole, root, stills):
-            name = name_in(root, media)
-            series = whole.named(name_in(root, whole)) if whole.reader == "frames" and whole.label else ""
-            with listing.skipping(media.named(name)):
+        named_ancestors = itertools.takewhile(lambda ancestor: strip_roles(ancestor.name), outermost_first)
+        subset = "/".join(
+            ancestor.name
+            for ancestor in named_ancestors
+            if not (patient_folder and ancestor.is_relative_to(patient_folder))
+        )
+        # Not for DICOM and other exports, whose folders may be named after patients.
+        metadata = {"part": subset} if split and undivided.reader == "frames" else {}
+        for media in divide_stills(undivided, root, stills):
+            name = get_relative_name(root, media)
+            series = (
+                undivided.format_name(get_relative_name(root, undivided))
+                if undivided.reader == "frames" and undivided.label
+                else ""
+            )
+            with listing.skipping(media.format_name(name)):
                 image_size(media.source())
                 case = media.case(name, patient or series)
-                found.append((replace(case, split=split, metadata={**case.metadata, **metadata}), media))
-    table = read_cases(root, [*(case.case_id for case, _ in found), *listing.skipped, *others], listing.notes)
+                clips.append((replace(case, split=split, metadata={**case.metadata, **metadata}), media))
+    table = read_cases(root, [*(case.case_id for case, _ in clips), *listing.skipped, *others], listing.notes)
     cases = []
-    for case, _ in found:
+    for case, _ in clips:
         row = table.get(case.case_id, {})
         cases.append(replace(case, group_id=row.get("group_id") or case.group_id, stratum=row.get("stratum", "")))
-    yield from zip(join_namesakes(cases, root, stills), (media for _, media in found), strict=True)
+    yield from zip(join_namesakes(cases, root, stills), (media for _, media in clips), strict=True)
 
 
 def _list_clips(folder: PairedFolder) -> list[Media]:
-    """Return the video files, and the pictures as one clip, or one for each name like ``scan7`` in ``scan7_01``."""
-    frames = {*drop_other_streams(folder.pictures), *folder.masks}
-    images = [path for path in folder.pictures if path in frames]
+    """Return the video files, and the images as one clip or as one per series, such as ``scan7`` in ``scan7_01``."""
+    frames = {*drop_other_streams(folder.images), *folder.masks}
+    images = [path for path in folder.images if path in frames]
     series = find_recordings(images, is_collection=True)
     # Series without a number may be classes of stills. If they are recordings, the index divides them.
     if not all(re.search("[0-9]", name) for name in series):
         series = {"": images}
-    pictures = [Media("frames", tuple(paths), label=name) for name, paths in series.items() if paths]
-    return [*clips_of(folder.videos), *pictures]
+    image_clips = [Media("frames", tuple(paths), label=name) for name, paths in series.items() if paths]
+    return [*clips_of(folder.videos), *image_clips]

@@ -28,9 +28,9 @@ from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
 from medvid_standard.datasets.stills import find_hospital
 
 LAYOUT = "<video>/Frame/*.jpg with <video>/GT/*.png, or Frame/<video>/*.jpg with GT/<video>/*.png"
-_DEPTH = 4
-_DEEPEST_READ = 7
-_LOOKED_INTO = 20
+_PROBE_DEPTH = 4
+_MAX_DEPTH = 7
+_MAX_PROBED_FOLDERS = 20
 _WEAK_LABELS = dict.fromkeys(("*Edge/*", "*Polygon/*", "*Scribble/*"), "the masks are those in GT")
 _TRAINING = re.compile(r"(^|[-_ /])train", re.IGNORECASE)
 _SUN_CLIP = re.compile(r"case(\d+)(_\d+)?", re.IGNORECASE)
@@ -54,7 +54,7 @@ class PolypsConfig(MaskConfig):
 
 @dataclass(frozen=True)
 class _Video:
-    """One folder of frames, with its masks and the path that names it."""
+    """One folder of frames, its folder of masks, and its name as a path relative to the root."""
 
     frames: Path
     masks: Path
@@ -62,17 +62,17 @@ class _Video:
 
 
 def can_read(root: Path) -> bool:
-    """Whether a pair of folders ``Frame`` and ``GT`` exists; of many folders, only the first are searched."""
-    return root.is_dir() and next(_pairs(root, _DEPTH, _LOOKED_INTO), None) is not None
+    """Return whether a pair of folders ``Frame`` and ``GT`` exists; of many folders, only the first are searched."""
+    return root.is_dir() and next(_find_pair_folders(root, _PROBE_DEPTH, _MAX_PROBED_FOLDERS), None) is not None
 
 
-def _pairs(folder: Path, depth: int, most: int | None = None) -> Iterator[Path]:
+def _find_pair_folders(folder: Path, depth: int, max_subfolders: int | None = None) -> Iterator[Path]:
     """Yield the folders that contain ``GT`` and ``Frame``, or SUN-SEG's annotations without their frames."""
     if (folder / "GT").is_dir() and ((folder / "Frame").is_dir() or (folder / "Scribble").is_dir()):
         yield folder
     elif depth:
-        for inside in list_folders(folder)[:most]:
-            yield from _pairs(inside, depth - 1, most)
+        for subfolder in list_folders(folder)[:max_subfolders]:
+            yield from _find_pair_folders(subfolder, depth - 1, max_subfolders)
 
 
 def index(root: Path | None, config: PolypsConfig) -> Index:
@@ -85,54 +85,61 @@ def index(root: Path | None, config: PolypsConfig) -> Index:
         ConfigError: if class names and mask values do not fit.
     """
     root = require_folder(root, LAYOUT)
-    masks = plan(config)
-    videos = [video for folder in _pairs(root, _DEEPEST_READ) for video in _videos(folder, root)]
-    divided = any(_TRAINING.search(video.name.as_posix()) for video in videos)
+    mask_plan = plan(config)
+    videos = [video for folder in _find_pair_folders(root, _MAX_DEPTH) for video in _list_videos(folder, root)]
+    has_fixed_split = any(_TRAINING.search(video.name.as_posix()) for video in videos)
     listing = Listing(root, LAYOUT, left_out=dict(_WEAK_LABELS))
     cases: list[Case] = []
     with together() as checked:
         for video in videos:
-            parts = {part.lower() for part in video.name.parts}
-            if ("seen" in parts and not config.seen) or ("unseen" in parts and config.seen):
-                listing.unwanted[video.name.as_posix()] = f"the polyps were {'not ' * config.seen}used in training"
+            components = {component.lower() for component in video.name.parts}
+            if ("seen" in components and not config.seen) or ("unseen" in components and config.seen):
+                negation = "not " if config.seen else ""
+                listing.unwanted[video.name.as_posix()] = f"the polyps were {negation}used in training"
                 continue
-            if not (frames := listing.list_frames(video.name.as_posix(), video.frames, video.masks)):
+            frames = listing.list_frames(video.name.as_posix(), video.frames, video.masks)
+            if not frames:
                 continue
-            split = ("train" if _TRAINING.search(video.name.as_posix()) else "test") if divided else None
+            split = None
+            if has_fixed_split:
+                split = "train" if _TRAINING.search(video.name.as_posix()) else "test"
             with checked():
-                cases += [_place(case, config.seen) for case in _cases(video, frames, split, masks)]
+                cases += [_assign_group(case, config.seen) for case in _make_cases(video, frames, split, mask_plan)]
     if any(case.split == "train" and case.frames > 1 and not _SUN_CLIP.search(case.case_id) for case in cases):
         copies = [case.case_id for case in cases if _FRAME_AS_STILL.search(case.case_id)]
         listing.unwanted |= dict.fromkeys(copies, "they repeat the frames of the training videos")
-    return index_with_masks(listing, [case for case in cases if case.case_id not in listing.unwanted], masks, config)
+    return index_with_masks(
+        listing, [case for case in cases if case.case_id not in listing.unwanted], mask_plan, config
+    )
 
 
-def _videos(folder: Path, root: Path) -> list[_Video]:
-    """The videos of a pair of folders: the one whose frames are in ``Frame``, or all whose folders are."""
+def _list_videos(folder: Path, root: Path) -> list[_Video]:
+    """List the videos in ``Frame``: one per subfolder, or the folder itself if it has no subfolders."""
     if not (folder / "Frame").is_dir():
         raise DataError(f"{folder} has no folder Frame. Add the SUN database's frames with SUN-SEG's reorganize.py.")
-    if not (inside := list_folders(folder / "Frame")):
+    subfolders = list_folders(folder / "Frame")
+    if not subfolders:
         return [_Video(folder / "Frame", folder / "GT", folder.relative_to(root))]
-    return [_Video(video, folder / "GT" / video.name, folder.relative_to(root) / video.name) for video in inside]
+    return [_Video(video, folder / "GT" / video.name, folder.relative_to(root) / video.name) for video in subfolders]
 
 
-def _cases(video: _Video, frames: list[Path], split: str | None, masks: MaskPlan) -> list[Case]:
-    """One case, or one per picture for stills."""
+def _make_cases(video: _Video, frames: list[Path], split: str | None, mask_plan: MaskPlan) -> list[Case]:
+    """Return one case for a video, or one per annotated image for a folder of stills."""
     name = video.name.as_posix() if video.name.parts else video.frames.parent.name
     paths = pair_with_folder(frames, video.masks)
     if _STILLS.search(name):
-        drawn = [(frame, mask) for frame, mask in zip(frames, paths, strict=True) if mask]
-        return [masks.make_case(f"{name}/{frame.stem}", [frame], (mask,), split) for frame, mask in drawn]
-    return [masks.make_case(name, frames, paths, split)]
+        annotated = [(frame, mask) for frame, mask in zip(frames, paths, strict=True) if mask]
+        return [mask_plan.make_case(f"{name}/{frame.stem}", [frame], (mask,), split) for frame, mask in annotated]
+    return [mask_plan.make_case(name, frames, paths, split)]
 
 
-def _place(case: Case, is_clip_a_patient: bool) -> Case:
-    """Return a case with the part of the data that it is from, and with the group of its polyp or video."""
-    part, _, name = case.case_id.rpartition("/")
-    case = replace(case, metadata={"part": part})
+def _assign_group(case: Case, is_clip_a_patient: bool) -> Case:
+    """Return the case with its subset of the data as metadata, and with its polyp or video as the group."""
+    subset, _, name = case.case_id.rpartition("/")
+    case = replace(case, metadata={"part": subset})
     if not is_clip_a_patient and (clip := _SUN_CLIP.fullmatch(name)):
         polyp = f"case{clip[1]}"
-        if hospital := find_hospital(PurePosixPath(part)):  # each numbers its own patients
+        if hospital := find_hospital(PurePosixPath(subset)):  # each hospital numbers its own patients
             return replace(case, group_id=f"{hospital}/{polyp}", listed_group=polyp)
         return replace(case, group_id=polyp)
     if _FRAME_AS_STILL.search(case.case_id):  # the digits at its end count the frames of a video

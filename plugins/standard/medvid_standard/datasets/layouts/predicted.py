@@ -1,7 +1,8 @@
-"""The folder that ``predict`` wrote, as a data set: its masks are model-labelled, except those corrected since.
+"""The output folder of ``predict`` as a data set. Masks are pseudo-labels, unless they were corrected by hand since.
 
-Predictions hold no path, since a path may name a patient. They know their video by its content, so it is looked for:
-where ``dataset.videos`` says; else where ``paths.csv`` says, and under its name in the folders beside the predictions.
+Predictions do not store the paths of their videos, since a path may identify a patient. They store a fingerprint of the
+content instead. The videos are searched for at ``dataset.videos`` if that is set. Otherwise they are searched for at
+the paths in ``paths.csv``, or by name in the folders next to the predictions.
 """
 
 import glob
@@ -27,24 +28,32 @@ from medvid_core.plugins import registry
 from medvid_core.remarks import Remark
 from medvid_core.specs import resolve
 from medvid_standard.datasets.clips import list_clips
-from medvid_standard.datasets.folders import labelled_frames, list_files, list_folders, pair, require_folder
+from medvid_standard.datasets.folders import (
+    find_labelled_frames,
+    list_files,
+    list_folders,
+    pair_masks_with_frames,
+    require_folder,
+)
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.layouts.unlabelled import listed
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
 from medvid_standard.datasets.masks.mask_names import is_healthy
-from medvid_standard.datasets.masks.mask_numbers import by_number
+from medvid_standard.datasets.masks.mask_numbers import pair_by_frame_number
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
 from medvid_standard.datasets.masks.model_masks import are_numbered, are_predicted
 from medvid_standard.datasets.stills import divide_stills
 
 LAYOUT = "what medvid-run predict wrote: a folder for each video, with masks/ and made.json"
-_ONLY_IMAGES = Remark(
+_ONLY_IMAGES_NOTE = Remark(
     "note",
     "only the files in masks/ are read: to learn from corrections made in an annotation tool, put its export beside "
     "the videos, and train on their folder",
 )
-_UNRECORDED = "an earlier release predicted the masks, so corrections cannot be told: all count as model-labelled"
+_UNRECORDED_WARNING = (
+    "an earlier release predicted the masks, so corrections cannot be told: all count as model-labelled"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +61,8 @@ class PredictedConfig(MaskConfig):
     """The classes are the model's, and frames whose mask was deleted are unlabelled. See `MaskConfig`.
 
     Attributes:
-        videos: the videos that were given to ``predict``, or a copy of them; empty: look beside the predictions.
+        videos: the videos that were given to ``predict``, or a copy of them. If empty, they are searched for next to
+            the predictions.
     """
 
     videos: str = ""
@@ -61,7 +71,7 @@ class PredictedConfig(MaskConfig):
 
 
 class _Prediction(NamedTuple):
-    """The folder of one video, its case id, the fingerprint of its content, and the names of the model's objects."""
+    """The prediction for one video: its folder, case id, video fingerprint, and the model's foreground classes."""
 
     folder: Path
     name: str
@@ -70,7 +80,7 @@ class _Prediction(NamedTuple):
 
 
 def can_read(root: Path) -> bool:
-    """Whether the folder holds predicted masks, and no videos or table of its own."""
+    """Return whether the folder holds predicted masks, and no videos or table of its own."""
     if not root.is_dir():
         return False
     folders = [folder for folder in list_folders(root) if not folder.name.startswith("_")]
@@ -88,39 +98,51 @@ def index(root: Path | None, config: PredictedConfig) -> Index:
         ConfigError: class names and mask values do not fit.
     """
     root = require_folder(root, LAYOUT)
-    predictions = [_prediction(folder) for folder in list_folders(root) if (folder / "masks").is_dir()]
-    videos = _videos(root, predictions, config.videos)
+    predictions = [_read_prediction(folder) for folder in list_folders(root) if (folder / "masks").is_dir()]
+    videos = _find_videos(root, predictions, config.videos)
     if predictions and not videos:
-        where = f"in {config.videos}" if config.videos else "beside it"
+        location = f"in {config.videos}" if config.videos else "beside it"
         raise DataError(
-            f"The videos of the {counted(len(predictions), 'prediction')} in {root} were not found {where}: "
-            f"{few([each.name for each in predictions])}. Name what was given to predict with dataset.videos=PATH; "
-            "converted copies do not count."
+            f"The videos of the {counted(len(predictions), 'prediction')} in {root} were not found {location}: "
+            f"{few([prediction.name for prediction in predictions])}. Name what was given to predict with "
+            "dataset.videos=PATH; converted copies do not count."
         )
-    files = {each.name: list_files(each.folder / "masks", SUFFIXES) for each in predictions}
+    files = {prediction.name: list_files(prediction.folder / "masks", SUFFIXES) for prediction in predictions}
+    # The masks of early releases do not record that a model made them. Their classes come from prediction.csv.
     unrecorded = {
-        each.name: each.objects for each in predictions if files[each.name] and not are_predicted(files[each.name])
+        prediction.name: prediction.objects
+        for prediction in predictions
+        if files[prediction.name] and not are_predicted(files[prediction.name])
     }
-    if (objects := next(iter(unrecorded.values()), ())) and not (config.classes or config.mask_nonzero):
+    objects = next(iter(unrecorded.values()), ())
+    if objects and not (config.classes or config.mask_nonzero):
         config = replace(config, classes=objects if len(objects) == 1 else ("background", *objects))
-    masks = plan(config)
+    mask_plan = plan(config)
     listing = Listing(root, LAYOUT)
     cases = []
-    for each in predictions:
-        if each.name not in videos:
-            listing.skipped[each.name] = "its video was not found: name the videos with dataset.videos=PATH"
-        elif not files[each.name]:
-            listing.skip_unannotated(each.name, "it has no mask")
+    for prediction in predictions:
+        if prediction.name not in videos:
+            listing.skipped[prediction.name] = "its video was not found: name the videos with dataset.videos=PATH"
+        elif not files[prediction.name]:
+            listing.skip_unannotated(prediction.name, "it has no mask")
         else:
-            cases.append(_case(each, videos[each.name], files[each.name], masks, each.name in unrecorded))
+            cases.append(
+                _make_case(
+                    prediction,
+                    videos[prediction.name],
+                    files[prediction.name],
+                    mask_plan,
+                    prediction.name in unrecorded,
+                )
+            )
     if not any(case.split == "train" for case in cases):  # as when only a test set was predicted
         cases = [replace(case, split=None) for case in cases]
-    if any(list_files(each.folder, (".xml", ".nrrd")) for each in predictions):
-        listing.notes.append(_ONLY_IMAGES)
-    return index_with_masks(listing, cases, masks, config)
+    if any(list_files(prediction.folder, (".xml", ".nrrd")) for prediction in predictions):
+        listing.notes.append(_ONLY_IMAGES_NOTE)
+    return index_with_masks(listing, cases, mask_plan, config)
 
 
-def _prediction(folder: Path) -> _Prediction:
+def _read_prediction(folder: Path) -> _Prediction:
     table = folder / "prediction.csv"
     row = next(iter(list(read_rows(table))), {}) if table.is_file() else {}
     objects = tuple(column.removeprefix("pixels/") for column in row if column.startswith("pixels/"))
@@ -128,15 +150,17 @@ def _prediction(folder: Path) -> _Prediction:
     return _Prediction(folder, row.get("case_id") or folder.name, video, objects)
 
 
-def _case(prediction: _Prediction, video: Case, files: Sequence[Path], masks: MaskPlan, unrecorded: bool) -> Case:
+def _make_case(
+    prediction: _Prediction, video: Case, files: Sequence[Path], mask_plan: MaskPlan, is_unrecorded: bool
+) -> Case:
     """Return a video with its predicted masks, and without any annotation of its own."""
     frames = video.streams["video"]
     names = [Path(path) for path in frames.paths] if frames.reader == "frames" else []
     if len({path.stem.lower() for path in names}) == video.frames and not are_numbered(files[0], video.frames):
-        paths = pair(names, files, str(prediction.folder / "masks"), sparse=True)
+        paths = pair_masks_with_frames(names, files, str(prediction.folder / "masks"), sparse=True)
     else:
-        paths, _ = by_number(files, video.frames, prediction.folder, sparse=True, first=0)
-    source = masks.source("frames", paths)
+        paths, _ = pair_by_frame_number(files, video.frames, prediction.folder, sparse=True, first=0)
+    source = mask_plan.source("frames", paths)
     case = replace(
         drop_masks(video),
         case_id=prediction.name,
@@ -144,83 +168,104 @@ def _case(prediction: _Prediction, video: Case, files: Sequence[Path], masks: Ma
         targets={},
         frame_targets={},
         points={},
-        labelled=labelled_frames(paths),
+        labelled=find_labelled_frames(paths),
     )
-    if unrecorded:
-        source = replace(source, values=(), nonzero=True) if len(masks.classes) == 1 else source
+    if is_unrecorded:
+        source = replace(source, values=(), nonzero=True) if len(mask_plan.classes) == 1 else source
         by_model = tuple(frame for frame, path in enumerate(paths) if path)
-        case = replace(case, model_labelled=by_model, notes=(*case.notes, _UNRECORDED))
+        case = replace(case, model_labelled=by_model, notes=(*case.notes, _UNRECORDED_WARNING))
     return replace(case, streams={**case.streams, "mask": source})
 
 
-def _videos(root: Path, predictions: Sequence[_Prediction], named: str) -> dict[str, Case]:
+def _find_videos(root: Path, predictions: Sequence[_Prediction], videos_setting: str) -> dict[str, Case]:
     """Return, by case id, the video of each prediction that has one."""
-    found: dict[str, Case] = {}
-    for cases in _at(_named_place(root, named)) if named else _nearby(root, predictions, found):
+    videos: dict[str, Case] = {}
+    if videos_setting:
+        candidates = _list_videos_at(_resolve_videos_path(root, videos_setting))
+    else:
+        candidates = _search_nearby(root, predictions, videos)
+    for cases in candidates:
         by_content: dict[str, list[Case]] = {}
         for case in cases:
             by_content.setdefault(video_fingerprint(case), []).append(case)
-        for each in predictions:
-            if each.name not in found and each.video and (same := by_content.get(each.video)):
-                found[each.name] = next((case for case in same if case.case_id == each.name), same[0])
-        if len(found) == len(predictions):
+        for prediction in predictions:
+            matches = by_content.get(prediction.video)
+            if prediction.name not in videos and prediction.video and matches:
+                videos[prediction.name] = next(
+                    (case for case in matches if case.case_id == prediction.name), matches[0]
+                )
+        if len(videos) == len(predictions):
             break
-    return found
+    return videos
 
 
-def _named_place(root: Path, named: str) -> Path:
+def _resolve_videos_path(root: Path, videos_setting: str) -> Path:
     """Return the path of ``dataset.videos``, which may also be relative to the folder that holds the predictions."""
-    given = Path(named).expanduser()
-    place = next((path for path in (given, root.parent / given) if path.exists()), None)
-    if place is None or place.resolve() == root.resolve():
-        raise DataError(f"dataset.videos={named} names no videos. Give the path that was given to predict.")
-    return place.resolve()
+    setting_path = Path(videos_setting).expanduser()
+    location = next((path for path in (setting_path, root.parent / setting_path) if path.exists()), None)
+    if location is None or location.resolve() == root.resolve():
+        raise DataError(f"dataset.videos={videos_setting} names no videos. Give the path that was given to predict.")
+    return location.resolve()
 
 
-def _at(place: Path) -> Iterator[Sequence[Case]]:
+def _list_videos_at(path: Path) -> Iterator[Sequence[Case]]:
     """Yield the videos at a path in each way that ``predict`` may have read them, also in earlier releases."""
-    yield from _list_in_each_way(place)
+    yield from _list_in_each_way(path)
     with keep_folders():
-        of_whole_folders = list(_list_in_each_way(place))
-    yield from of_whole_folders
+        undivided = list(_list_in_each_way(path))
+    yield from undivided
 
 
-def _list_in_each_way(place: Path) -> Iterator[Sequence[Case]]:
-    for spec in datasets_for(registry(), place):
+def _list_in_each_way(path: Path) -> Iterator[Sequence[Case]]:
+    """Yield the videos at a path as each matching layout lists them, and then as loose files."""
+    for spec in datasets_for(registry(), path):
         if spec.index != f"{__name__}:index":
             with suppress(ConfigError, DataError):
-                _, root, config = compose_data(registry(), str(place), [f"dataset={spec.name}"])
+                _, root, config = compose_data(registry(), str(path), [f"dataset={spec.name}"])
                 yield resolve(spec.unlabelled or spec.index)(root, config).cases
-    for nested in (False, True) if place.is_dir() else (False,):
+    for nested in (False, True) if path.is_dir() else (False,):
         with suppress(DataError):
-            yield listed(place, nested).cases
-            yield listed(place, nested, divide=lambda media: divide_stills(media, place, stills=True)).cases
+            yield listed(path, nested).cases
+            yield listed(path, nested, divide=lambda media: divide_stills(media, path, stills=True)).cases
 
 
-def _nearby(root: Path, predictions: Sequence[_Prediction], found: Mapping[str, Case]) -> Iterator[Sequence[Case]]:
-    """Yield the videos at each place where that of a prediction may lie, unless it has been ``found`` meanwhile."""
-    table, above = root / "paths.csv", root.resolve().parent
-    private = {row.get("case_id"): row.get("path") or "" for row in read_rows(table)} if table.is_file() else {}
-    beside = [folder for folder in list_folders(above) if folder != root.resolve()]
-    seen: set[Path] = set()
-    for each in predictions:
-        for place in _places(each.name, private.get(each.name, ""), above, beside):
-            if each.name in found:
+def _search_nearby(
+    root: Path, predictions: Sequence[_Prediction], located: Mapping[str, Case]
+) -> Iterator[Sequence[Case]]:
+    """Yield the videos at each candidate path of each prediction.
+
+    The caller adds to ``located`` while it iterates, which ends the search for those predictions.
+    """
+    table = root / "paths.csv"
+    parent = root.resolve().parent
+    recorded_paths = {row.get("case_id"): row.get("path") or "" for row in read_rows(table)} if table.is_file() else {}
+    siblings = [folder for folder in list_folders(parent) if folder != root.resolve()]
+    visited: set[Path] = set()
+    for prediction in predictions:
+        for path in _list_candidate_paths(prediction.name, recorded_paths.get(prediction.name, ""), parent, siblings):
+            if prediction.name in located:
                 break
-            if place not in seen:
-                seen.add(place)
+            if path not in visited:
+                visited.add(path)
                 with suppress(OSError):
-                    yield from _at(place)
+                    yield from _list_videos_at(path)
 
 
-def _places(name: str, private: str, above: Path, beside: Sequence[Path]) -> Iterator[Path]:
+def _list_candidate_paths(name: str, recorded_path: str, parent: Path, siblings: Sequence[Path]) -> Iterator[Path]:
     """Yield the files and folders that may hold a video, given its case id and its entry in ``paths.csv``."""
-    if private:
-        file = Path(private if Path(private).exists() else re.sub(r" \([^()]*\)$", "", private))
-        yield from (file.parent, file.parent.parent) if file.exists() else ()  # a cine may span several folders
+    if recorded_path:
+        # The entry may end with the label of a cine, in parentheses.
+        file = Path(recorded_path if Path(recorded_path).exists() else re.sub(r" \([^()]*\)$", "", recorded_path))
+        if file.exists():
+            yield file.parent
+            yield file.parent.parent  # a cine may span several folders
         return
-    first = next(iter(PurePosixPath(name).parts), "")
-    for folder in (*beside, above) if first not in ("", "/", "..") else ():
-        with suppress(OSError):  # a neighbour that may not be read
-            if named := [*folder.glob(glob.escape(first)), *folder.glob(f"{glob.escape(first)}.*")]:
-                yield from named if folder == above else [folder]
+    first_component = next(iter(PurePosixPath(name).parts), "")
+    if first_component in ("", "/", ".."):
+        return
+    pattern = glob.escape(first_component)
+    for folder in (*siblings, parent):
+        with suppress(OSError):  # we may lack the permission to read a sibling
+            matches = [*folder.glob(pattern), *folder.glob(f"{pattern}.*")]
+            if matches:
+                yield from matches if folder == parent else [folder]

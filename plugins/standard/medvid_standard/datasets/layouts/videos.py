@@ -21,23 +21,23 @@ from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec
 from medvid_standard.datasets.clips import clips_of
-from medvid_standard.datasets.folders import fits_another, list_folders, require_folder
+from medvid_standard.datasets.folders import fits_another_layout, list_folders, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
 from medvid_standard.datasets.masks.masks import MaskConfig, plan
-from medvid_standard.datasets.masks.matching import require_readable, with_masks
+from medvid_standard.datasets.masks.matching import attach_masks, require_readable
 from medvid_standard.datasets.media import locate_masks
 from medvid_standard.formats.detect import reader_by_name
 
 LAYOUT = "video files name.mp4 (or another kind), each with a folder name_mask/ of PNGs or a video name_mask.avi"
-MARKS = ("_mask", "-mask", ".mask", "_masks", "-masks", ".masks")
+MASK_SUFFIXES = ("_mask", "-mask", ".mask", "_masks", "-masks", ".masks")
 """Suffixes that masks add to the names of their videos."""
-_LAST_RESORTS = ("normal-videos", "paired")
+_FALLBACK_LAYOUTS = ("normal-videos", "paired")
 _READERS = ("video", "nifti", "dicom")
-_WORDS = ("label", "labels", "labelmap", "seg", "segmentation", "gt", "groundtruth", "annotation", "annotations")
-_ENDINGS = (*MARKS, *(gap + word for word in _WORDS for gap in "_-. "))
-"""All suffixes of masks, the most certain first. Other layouts also use those that are not in `MARKS`."""
+_MASK_WORDS = ("label", "labels", "labelmap", "seg", "segmentation", "gt", "groundtruth", "annotation", "annotations")
+_ALL_MASK_SUFFIXES = (*MASK_SUFFIXES, *(separator + word for word in _MASK_WORDS for separator in "_-. "))
+"""All suffixes of masks, the most certain first. Other layouts also use those that are not in `MASK_SUFFIXES`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,8 +45,9 @@ class VideosConfig(MaskConfig):
     """See `MaskConfig`.
 
     Attributes:
-        stills: whether the pictures of a folder are separate stills, or the frames of a video. By default, their sizes,
-            names and content decide. With ``by-name``, each numbered folder is a video of a patient of its own.
+        stills: whether the images of a folder are separate stills, or the frames of a video. By default, this is
+            inferred from their sizes, names and content. With ``by-name``, each numbered folder is a video of a
+            separate patient.
     """
 
     stills: bool | Literal["by-name"] | None = None
@@ -55,19 +56,19 @@ class VideosConfig(MaskConfig):
 
 
 def can_read(root: Path) -> bool:
-    """Whether there is a video with masks next to it, and no manifest, which would be more precise."""
+    """Return whether there is a video with masks next to it, and no manifest, which would be more precise."""
     if not root.is_dir() or manifests_in(root):
         return False
     pairs = _find_pairs(root, ("video",))
-    return any(masks and stem(masks).removeprefix(stem(path)) in MARKS for path, masks in pairs)
+    return any(masks and stem(masks).removeprefix(stem(path)) in MASK_SUFFIXES for path, masks in pairs)
 
 
 def recognises(root: Path) -> bool:
-    """Whether `can_read` says so, or clips have masks with any of the known endings and no other layout fits."""
+    """Return whether `can_read` is true, or clips have masks with any known suffix and no other layout fits."""
     if not root.is_dir() or not any(masks for _, masks in _find_pairs(root, _READERS)):
         return False
-    others = (spec for spec in registry().specs(DatasetSpec) if spec.name not in _LAST_RESORTS)
-    return can_read(root) or not fits_another(root, recognises, others)
+    others = (spec for spec in registry().specs(DatasetSpec) if spec.name not in _FALLBACK_LAYOUTS)
+    return can_read(root) or not fits_another_layout(root, recognises, others)
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:
@@ -78,52 +79,58 @@ def index(root: Path | None, config: VideosConfig) -> Index:
         ConfigError: if class names and mask values do not fit.
     """
     root = require_folder(root, LAYOUT)
-    settled = plan(config)
+    mask_plan = plan(config)
     cases: list[Case] = []
     listing = Listing(root, LAYOUT)
-    # beside annotated video files, those in other formats are mostly their originals
+    # Next to annotated video files, files in other formats are usually their originals, and are ignored.
     pairs = list(_find_pairs(root, ("video",) if can_read(root) and not NewData.get_current() else _READERS))
-    readers = {"video", *(reader_by_name(path.name) for path, beside in pairs if beside)}
-    names = {path.with_name(stem(path)) for path, _ in pairs if reader_by_name(path.name) == "video"}
-    for path, beside in pairs:
-        reader, bare = reader_by_name(path.name), path.with_name(stem(path))
-        if reader not in readers or (reader != "video" and bare in names):
+    readers = {"video", *(reader_by_name(path.name) for path, mask_path in pairs if mask_path)}
+    video_names = {path.with_name(stem(path)) for path, _ in pairs if reader_by_name(path.name) == "video"}
+    for path, mask_path in pairs:
+        reader = reader_by_name(path.name)
+        base_path = path.with_name(stem(path))
+        if reader not in readers or (reader != "video" and base_path in video_names):
             continue
-        name = bare.relative_to(root).as_posix()
-        if beside is None:
+        name = base_path.relative_to(root).as_posix()
+        if mask_path is None:
             listing.skip_unannotated(name, f"no mask beside {path.name}")
             continue
         for images in clips_of([path]):
             try:
-                masks = locate_masks(root, str(beside.relative_to(root)))
+                masks = locate_masks(root, str(mask_path.relative_to(root)))
                 case = images.case(name)
                 require_readable(masks)
             except DataError as error:
-                listing.skipped[images.named(name)] = str(error)
+                listing.skipped[images.format_name(name)] = str(error)
                 continue
-            cases.append(with_masks(case, masks, settled, images))
-    return index_with_masks(listing, cases, settled, config)
+            cases.append(attach_masks(case, masks, mask_plan, images))
+    return index_with_masks(listing, cases, mask_plan, config)
 
 
 def _find_pairs(
-    folder: Path, readers: tuple[str, ...], above: tuple[Path, ...] = ()
+    folder: Path, readers: tuple[str, ...], ancestors: tuple[Path, ...] = ()
 ) -> Iterator[tuple[Path, Path | None]]:
     """Yield each clip with its masks or None, in natural order, subfolders last; circular links are not followed."""
-    here = folder.resolve()
-    if here in above:
+    resolved = folder.resolve()
+    if resolved in ancestors:
         return
-    folders, suffixes = list_folders(folder), tuple(each for name in readers for each in format_spec(name).suffixes)
+    folders = list_folders(folder)
+    suffixes = tuple(suffix for reader in readers for suffix in format_spec(reader).suffixes)
     files = [path for path in folder.iterdir() if not path.name.startswith(".")]
     clips = [path for path in files if path.name.lower().endswith(suffixes) and path.is_file()]
     by_name = {path.name.lower(): path for path in folders}
-    for suffix in (*format_spec("video").suffixes, *IMAGES, *format_spec("nifti").suffixes) if clips else ():
-        by_name = {stem(path).lower(): path for path in files if path.name.lower().endswith(suffix)} | by_name
+    if clips:  # of several possible masks with one name, a folder is preferred, then the earliest of these formats
+        for suffix in (*format_spec("video").suffixes, *IMAGES, *format_spec("nifti").suffixes):
+            by_name = {stem(path).lower(): path for path in files if path.name.lower().endswith(suffix)} | by_name
     names = {path: stem(path).lower() for path in sorted(clips, key=lambda path: natural_key(path.name))}
-    beside = {path: [by_name[name + end] for end in _ENDINGS if name + end in by_name] for path, name in names.items()}
-    masks = {path for found in beside.values() for path in found}
-    for path, found in beside.items():
-        if path not in masks and not names[path].endswith(MARKS):
-            yield path, found[0] if found else None
-    for inside in folders:
-        if inside not in masks:
-            yield from _find_pairs(inside, readers, (*above, here))
+    masks_by_clip = {
+        path: [by_name[name + suffix] for suffix in _ALL_MASK_SUFFIXES if name + suffix in by_name]
+        for path, name in names.items()
+    }
+    masks = {path for mask_paths in masks_by_clip.values() for path in mask_paths}
+    for path, mask_paths in masks_by_clip.items():
+        if path not in masks and not names[path].endswith(MASK_SUFFIXES):
+            yield path, mask_paths[0] if mask_paths else None
+    for subfolder in folders:
+        if subfolder not in masks:
+            yield from _find_pairs(subfolder, readers, (*ancestors, resolved))

@@ -19,10 +19,10 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import Index
 from medvid_core.data.readers.masks import colour_error, squares
 from medvid_core.errors import DataError, did_you_mean
-from medvid_standard.datasets.folders import list_files, list_folders, pair, require_folder
+from medvid_standard.datasets.folders import list_files, list_folders, pair_masks_with_frames, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, default_classes, plan
+from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_default_classes, plan
 from medvid_standard.datasets.masks.model_masks import are_predicted
 from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
@@ -32,12 +32,14 @@ LAYOUT = "JPEGImages/<case>/*.jpg with Annotations/<case>/*.png"
 _SPLITS = ("train", "val", "test")
 _RESOLUTIONS = ("480p", "1080p", "Full-Resolution")  # DAVIS has the folders of its cases in these
 _DAVIS_FRAME = re.compile(r"^/JPEGImages/[^/]+/([^/]+)/.*")  # DAVIS 2016 lists frames, not cases
-_WHITE, _DARK = 255, 32  # values this close to black or white may be noise around it
-_NEAR = 3
-"""Grey values that are no farther apart than this are different classes only if they fill areas."""
-_MOST = 8
-"""More grey values than this are hardly classes."""
-_SAMPLE = 500
+_WHITE = 255
+_DARK = 32
+"""Values this close to black or white may be noise around it."""
+_MAX_NOISE_DISTANCE = 3
+"""Grey values that differ by at most this are different classes only if they fill areas."""
+_MAX_GREY_CLASSES = 8
+"""If masks have more grey values than this, these are unlikely to be classes."""
+_NUM_SAMPLED_MASKS = 500
 """Number of masks inspected to distinguish noise from classes."""
 
 
@@ -55,14 +57,14 @@ class VOSConfig(MaskConfig):
 
 
 def can_read(root: Path) -> bool:
-    """Whether both folders exist, unless the pictures lie in no folders of cases."""
+    """Return whether both folders exist, and the images are not directly in ``JPEGImages``."""
     images = root / "JPEGImages"
     has_both = images.is_dir() and (root / "Annotations").is_dir()
     return has_both and bool(list_folders(images) or not list_files(images, SUFFIXES))
 
 
 def index(root: Path | None, config: VOSConfig) -> Index:
-    """List the cases. The group of a case is the case.
+    """List the cases. Each case is its own group.
 
     Raises:
         DataError: if the folder is missing or empty, masks and frames do not match, a split file names an unknown case,
@@ -72,21 +74,23 @@ def index(root: Path | None, config: VOSConfig) -> Index:
     root = require_folder(root, LAYOUT)
     if not can_read(root):
         raise DataError(f"{root} has no folders JPEGImages and Annotations with cases. Expected: {LAYOUT}.")
-    level = _find_resolution(root / "JPEGImages")
-    images = root / "JPEGImages" / level
+    resolution = _find_resolution(root / "JPEGImages")
+    images = root / "JPEGImages" / resolution
     frames = {folder.name: drop_other_streams(list_files(folder, SUFFIXES)) for folder in list_folders(images)}
     lists = root / "ImageSets"
     splits = read_splits(lists, list(frames), images)
     listing = Listing(root, LAYOUT)
-    if level:
+    if resolution:
         splits = splits or read_splits(lists / "2017", list(frames), images)
-        splits = splits or read_splits(lists / level, list(frames), images)
+        splits = splits or read_splits(lists / resolution, list(frames), images)
         listing.unwanted = {name: "no list of a split names them" for name in frames if splits and name not in splits}
-        listing.left_out = {f"*/{other}/*": "" for other in _RESOLUTIONS if other != level}
+        listing.left_out = {f"*/{other}/*": "" for other in _RESOLUTIONS if other != resolution}
     masks: dict[str, tuple[str, ...]] = {}
     with together() as checked:
-        for name in (name for name in frames if name not in listing.unwanted):
-            folder = root / "Annotations" / level / name
+        for name in frames:
+            if name in listing.unwanted:
+                continue
+            folder = root / "Annotations" / resolution / name
             annotations = list_files(folder, SUFFIXES) if folder.is_dir() else []
             if not frames[name]:
                 listing.skipped[name] = "the folder holds no images"
@@ -94,12 +98,14 @@ def index(root: Path | None, config: VOSConfig) -> Index:
                 listing.skip_unannotated(name, f"no annotations in {folder}")
             else:
                 with checked():
-                    masks[name] = pair(frames[name], annotations, str(folder), sparse=True)
-    if config.mask_ignore in config.mask_values:  # 255 by default, which users who name the values know better
+                    masks[name] = pair_masks_with_frames(frames[name], annotations, str(folder), sparse=True)
+    if config.mask_ignore in config.mask_values:  # the user's mask values override the default of 255
         config = replace(config, mask_ignore=-1)
-    settled = plan(config) if config.mask_values or NewData.get_current() else _scan(config, masks, listing)
-    cases = [settled.make_case(name, frames[name], masks[name], splits.get(name)) for name in masks]
-    return index_with_masks(listing, cases, settled, config)
+    mask_plan = (
+        plan(config) if config.mask_values or NewData.get_current() else _infer_mask_plan(config, masks, listing)
+    )
+    cases = [mask_plan.make_case(name, frames[name], masks[name], splits.get(name)) for name in masks]
+    return index_with_masks(listing, cases, mask_plan, config)
 
 
 def _find_resolution(images: Path) -> str:
@@ -107,94 +113,101 @@ def _find_resolution(images: Path) -> str:
     return next((name for name in _RESOLUTIONS if any(images.glob(f"{name}/*/"))), "")
 
 
-def read_splits(folder: Path, cases: Sequence[str], where: Path) -> dict[str, str]:
+def read_splits(folder: Path, cases: Sequence[str], case_folder: Path) -> dict[str, str]:
     """Read which case is in which split from ``train.txt``, ``val.txt`` and ``test.txt``, if they exist.
 
     Args:
         folder: folder of the lists.
         cases: names of all cases.
-        where: the folder of the cases, for error texts.
+        case_folder: the folder of the cases, for error messages.
 
     Raises:
         DataError: a list names an unknown case, or one that is also in another list.
     """
-    found: dict[str, str] = {}
+    splits: dict[str, str] = {}
     for split in _SPLITS:
         path = folder / f"{split}.txt"
         lines = read_label_file(path).splitlines() if path.is_file() else []
         names = dict.fromkeys(_DAVIS_FRAME.sub(r"\1", line.strip()) for line in lines)
-        for line in (respell_path(where, name) for name in names if name):
+        for line in (respell_path(case_folder, name) for name in names if name):
             if line not in cases:
                 raise DataError(
-                    f"{path} names the case {line!r}, which is not in {where}."
+                    f"{path} names the case {line!r}, which is not in {case_folder}."
                     f"{did_you_mean(line, cases)} Correct the list, or add the case."
                 )
-            if found.setdefault(line, split) != split:
+            if splits.setdefault(line, split) != split:
                 raise DataError(
-                    f"{path} names the case {line!r}, which is also in {found[line]}.txt. Remove it from one."
+                    f"{path} names the case {line!r}, which is also in {splits[line]}.txt. Remove it from one."
                 )
-    return found
+    return splits
 
 
-def _scan(config: VOSConfig, masks: dict[str, tuple[str, ...]], listing: Listing) -> MaskPlan:
+def _infer_mask_plan(config: VOSConfig, masks: dict[str, tuple[str, ...]], listing: Listing) -> MaskPlan:
     """Determine classes from the values in all annotations; a case with a damaged one is skipped."""
     values: set[int] = set()
-    beside: set[int] = set()  # values in masks that contain the value that may mean unlabelled
-    drawn = [name for name, paths in masks.items() if not are_predicted(paths)]  # the others name their classes
-    for name in drawn:
+    values_with_ignore: set[int] = set()  # the values of those masks that also contain `mask_ignore`
+    manual_cases = [name for name, paths in masks.items() if not are_predicted(paths)]  # predictions store classes
+    for name in manual_cases:
         try:
-            for found in _values(masks[name], config.mask_nonzero):
-                values |= found
-                beside |= found if config.mask_ignore in found else set()
+            for mask_values in _read_mask_values(masks[name], config.mask_nonzero):
+                values |= mask_values
+                if config.mask_ignore in mask_values:
+                    values_with_ignore |= mask_values
         except DataError as error:
             listing.skipped[name] = str(error)
             del masks[name]
-    where = f"The annotations in {listing.root / 'Annotations'}"
+    subject = f"The annotations in {listing.root / 'Annotations'}"
     if max(values - {_WHITE}, default=0) > _DARK:
-        values = _without_noise(values, [path for name in drawn for path in masks.get(name, ()) if path], where, config)
-    if masks and masks.keys() <= {*drawn} and not values - {0}:
-        raise DataError(f"{where} are all background. Check that they are the masks.")
-    classes, objects = tuple(config.classes), sorted(values - {0, config.mask_ignore})
-    if config.mask_ignore in values and not (_are_numbers(objects) and beside & {*objects}):
+        values = _drop_noise_values(
+            values, [path for name in manual_cases for path in masks.get(name, ()) if path], subject, config
+        )
+    if masks and masks.keys() <= {*manual_cases} and not values - {0}:
+        raise DataError(f"{subject} are all background. Check that they are the masks.")
+    classes = tuple(config.classes)
+    objects = sorted(values - {0, config.mask_ignore})
+    # `mask_ignore` clearly means unlabelled only if it occurs in one mask together with class indices.
+    if config.mask_ignore in values and not (_are_class_indices(objects) and values_with_ignore & {*objects}):
         if not objects or config.mask_nonzero or len(classes) == len(objects) + 2:
-            config, objects = replace(config, mask_ignore=-1), sorted(values - {0})
+            config = replace(config, mask_ignore=-1)
+            objects = sorted(values - {0})
         elif len(classes) < 2:
-            known = ",".join(map(str, (0, *objects)))
+            value_list = ",".join(map(str, (0, *objects)))
             raise DataError(
-                f"{where} hold the values {known} and {config.mask_ignore}, which normally means unlabelled. "
-                f'Set "dataset.mask_values=[{known},{config.mask_ignore}]" if it is a class here, [{known}] if '
+                f"{subject} hold the values {value_list} and {config.mask_ignore}, which normally means unlabelled. "
+                f'Set "dataset.mask_values=[{value_list},{config.mask_ignore}]" if it is a class here, [{value_list}] '
+                "if "
                 "it is not, or dataset.mask_nonzero=true if every non-zero pixel is the one class."
             )
     if config.mask_nonzero or not objects:
         return plan(config)
-    classes = classes or default_classes(len(objects))
+    classes = classes or make_default_classes(len(objects))
     if objects[-1] < len(classes):  # class numbers, some of them perhaps in no annotation
         objects = list(range(1, len(classes)))
     if max(2, len(classes)) != len(objects) + 1:
         raise DataError(
-            f"{where} hold the values 0, {', '.join(map(str, objects))}, which do not fit "
+            f"{subject} hold the values 0, {', '.join(map(str, objects))}, which do not fit "
             f"dataset.classes={list(classes)}. Name background and every class, set dataset.mask_values=[…], "
             "or set dataset.mask_nonzero=true to make one class of all."
         )
     return plan(replace(config, classes=classes, mask_values=(0, *objects)))
 
 
-def _values(paths: Sequence[str], nonzero: bool) -> list[set[int]]:
-    """Raw values in each of these masks; for colours the largest channel, if every ``nonzero`` value is one class.
+def _read_mask_values(paths: Sequence[str], nonzero: bool) -> list[set[int]]:
+    """Return the set of raw values in each mask. With ``nonzero``, colour masks are reduced to their largest channel.
 
     Raises:
         DataError: if one cannot be read, or is in colour.
     """
     values = []
     for path in filter(None, paths):
-        raw = _grey(path, nonzero)
-        found = np.flatnonzero(np.bincount(raw.ravel(), minlength=1)) if raw.dtype == np.uint8 else np.unique(raw)
-        values.append({int(value) for value in found})
+        raw = _read_grey_mask(path, nonzero)
+        mask_values = np.flatnonzero(np.bincount(raw.ravel(), minlength=1)) if raw.dtype == np.uint8 else np.unique(raw)
+        values.append({int(value) for value in mask_values})
     return values
 
 
-def _grey(path: str, nonzero: bool) -> Array:
-    """Read one mask [H,W] for `_values`."""
+def _read_grey_mask(path: str, nonzero: bool) -> Array:
+    """Read one mask [H,W] for `_read_mask_values`."""
     raw = read_raw_mask(path)
     if raw.ndim == 3:
         if not nonzero:
@@ -203,40 +216,41 @@ def _grey(path: str, nonzero: bool) -> Array:
     return raw * np.uint8(_WHITE) if raw.dtype == np.bool_ else raw
 
 
-def _are_numbers(values: Sequence[int]) -> bool:
-    """Whether rising values are class numbers, not greys: some may be missing, but they start low."""
+def _are_class_indices(values: Sequence[int]) -> bool:
+    """Return whether sorted values look like class indices, not grey levels: they are small, though gaps may occur."""
     return len(values) > 0 and values[-1] <= max(_DARK, 8 * len(values))
 
 
-def _without_noise(values: set[int], paths: Sequence[str], where: str, config: VOSConfig) -> set[int]:
-    """Leave out values at the edges of objects, caused by smoothing or JPEG; classes are drawn as areas.
+def _drop_noise_values(values: set[int], paths: Sequence[str], subject: str, config: VOSConfig) -> set[int]:
+    """Remove the values that smoothing or JPEG compression create at the edges of objects.
 
-    Areas consist of squares of 2x2 pixels. A sample of the masks is inspected.
+    A real class fills areas, which means that many of its pixels are in uniform squares of 2x2. A sample of the masks
+    is inspected. ``subject`` begins the error message.
 
     Raises:
         DataError: there are areas of several grey values, not one class, with noise around them.
     """
-    pixels, corners = np.zeros((2, _WHITE + 1), np.int64)
+    pixel_counts, square_counts = np.zeros((2, _WHITE + 1), np.int64)
     if max(values) > _WHITE:
         return values
-    for path in paths[:: 1 + len(paths) // _SAMPLE]:
-        raw = _grey(path, nonzero=True).astype(np.uint8)
-        pixels += np.bincount(raw.ravel(), minlength=_WHITE + 1)
-        corners += np.bincount(raw[1:, 1:][squares(raw)], minlength=_WHITE + 1)
-    greys = np.flatnonzero(pixels[1:_WHITE]) + 1
-    areas = greys[4 * corners[greys] >= pixels[greys]]
-    are_few = len(greys) <= _MOST and np.diff([0, *greys, _WHITE]).min() > _NEAR
-    are_sharp = max(2, len(greys) - 1) <= len(areas) <= _DARK and not any(map(is_lossy, paths[:1]))
-    if are_sharp or (len(greys) <= 2 * len(areas) + 1 and (are_few or _are_numbers(greys.tolist()))):
+    for path in paths[:: 1 + len(paths) // _NUM_SAMPLED_MASKS]:
+        raw = _read_grey_mask(path, nonzero=True).astype(np.uint8)
+        pixel_counts += np.bincount(raw.ravel(), minlength=_WHITE + 1)
+        square_counts += np.bincount(raw[1:, 1:][squares(raw)], minlength=_WHITE + 1)
+    greys = np.flatnonzero(pixel_counts[1:_WHITE]) + 1
+    area_values = greys[4 * square_counts[greys] >= pixel_counts[greys]]
+    are_few = len(greys) <= _MAX_GREY_CLASSES and np.diff([0, *greys, _WHITE]).min() > _MAX_NOISE_DISTANCE
+    are_sharp = max(2, len(greys) - 1) <= len(area_values) <= _DARK and not any(map(is_lossy, paths[:1]))
+    if are_sharp or (len(greys) <= 2 * len(area_values) + 1 and (are_few or _are_class_indices(greys.tolist()))):
         return values
-    areas = areas[(areas > _DARK) & (areas < _WHITE - _DARK)]
-    if not len(areas):
+    area_values = area_values[(area_values > _DARK) & (area_values < _WHITE - _DARK)]
+    if not len(area_values):
         return {0, _WHITE}
     if config.mask_nonzero:
-        return {0, *map(int, areas), *(values & {_WHITE})}
+        return {0, *map(int, area_values), *(values & {_WHITE})}
     raise DataError(
-        f"{where} hold {len(values)} values, most of them from smoothing or JPEG compression; the areas have the "
-        f"values {', '.join(map(str, areas[:_MOST]))}. Export them again as PNG, without smoothing; or set "
-        "dataset.mask_nonzero=true to make them all one class, or dataset.mask_values=[…] if each is a class of its "
-        "own."
+        f"{subject} hold {len(values)} values, most of them from smoothing or JPEG compression; the areas have the "
+        f"values {', '.join(map(str, area_values[:_MAX_GREY_CLASSES]))}. Export them again as PNG, without smoothing; "
+        "or set dataset.mask_nonzero=true to make them all one class, or dataset.mask_values=[…] if each is a class of "
+        "its own."
     )

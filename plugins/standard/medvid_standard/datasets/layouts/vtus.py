@@ -27,35 +27,39 @@ class VTUSConfig(MaskConfig):
 
 
 def can_read(root: Path) -> bool:
-    """Whether a split and its masks exist."""
+    """Return whether a split and its masks exist."""
     return any((root / name).is_dir() and (root / f"{name}_GT").is_dir() for name in _SPLITS)
 
 
 def index(root: Path | None, config: VTUSConfig) -> Index:
-    """List the cases; no file is opened. The group of a case is the case.
+    """List the cases without opening any file. Each case is its own group.
 
     Raises:
         DataError: if the folder is missing or empty, masks and frames do not match, or no clip is usable.
         ConfigError: if class names and mask values do not fit.
     """
     root = require_folder(root, LAYOUT)
-    masks = plan(config)
+    mask_plan = plan(config)
     listing = Listing(root, LAYOUT)
     cases = []
     with together() as checked:
-        for part, split in _SPLITS.items():
-            for folder in list_folders(root / part) if (root / part).is_dir() else ():
-                drawn = root / f"{part}_GT" / folder.name
-                if not (frames := listing.list_frames(f"{part}/{folder.name}", folder)):
+        for split_folder, split in _SPLITS.items():
+            if not (root / split_folder).is_dir():
+                continue
+            for folder in list_folders(root / split_folder):
+                mask_folder = root / f"{split_folder}_GT" / folder.name
+                frames = listing.list_frames(f"{split_folder}/{folder.name}", folder)
+                if not frames:
                     continue
-                if drawn.is_dir() or NewData.get_current():
+                if mask_folder.is_dir() or NewData.get_current():
                     with checked():
-                        paths = pair_with_folder(frames, drawn, sparse=masks.sparse)
-                        cases.append(masks.make_case(folder.name, frames, paths, split))
+                        paths = pair_with_folder(frames, mask_folder, sparse=mask_plan.sparse)
+                        cases.append(mask_plan.make_case(folder.name, frames, paths, split))
                 elif split == "train":
-                    listing.skip_unannotated(folder.name, f"it has no masks: there is no folder {drawn}")
+                    listing.skip_unannotated(folder.name, f"it has no masks: there is no folder {mask_folder}")
                 else:
                     raise DataError(
-                        f"The masks of {folder} are missing: there is no folder {drawn}. Add it, or remove the case."
+                        f"The masks of {folder} are missing: there is no folder {mask_folder}. Add it, or remove the "
+                        "case."
                     )
-    return index_with_masks(listing, cases, masks, config)
+    return index_with_masks(listing, cases, mask_plan, config)

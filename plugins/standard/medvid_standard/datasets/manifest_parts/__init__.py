@@ -1,1 +1,1 @@
-"""The settings, the rows and the columns of a manifest, of which `medvid_standard.datasets.manifest` makes an index."""
+"""Parsers for the settings, rows and columns of a manifest. `medvid_standard.datasets.manifest` builds the index."""

@@ -1,4 +1,7 @@
-"""Read lists of ``path class`` without a header, as video classifiers take them, as the rows of a manifest."""
+"""Read annotation lists with lines of ``path class`` and no header, as the rows of a manifest.
+
+This is the format of video classification toolkits such as MMAction2, with one list per split.
+"""
 
 import functools
 import os
@@ -22,7 +25,7 @@ from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.manifest_parts.listed_videos import index_files
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_parts.manifest_rows import FILE, SPLITS, Row, manifests_in
+from medvid_standard.datasets.manifest_parts.manifest_rows import FILE_ALIASES, SPLITS, Row, manifests_in
 from medvid_standard.datasets.name_words import split_words
 from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
@@ -31,12 +34,14 @@ from medvid_standard.tables import Table, read_label_file
 from medvid_standard.tables.text import decode
 
 _FRAME_COUNT = "listed frames"
-_ENDINGS = (".csv", ".tsv", ".txt")
-_PARTS = ("test", "val", "train")  # a video stays in the first of these that lists it
+_LIST_SUFFIXES = (".csv", ".tsv", ".txt")
+_SPLIT_PRIORITY = ("test", "val", "train")  # a video stays in the first of these that lists it
 _WORD = re.compile(r'[^\s,;"]+')
-_HEADER = re.compile(rf".*[,;\t].*|(.* )?(file|{'|'.join(FILE)})( .*)?", re.IGNORECASE)
+_HEADER = re.compile(rf".*[,;\t].*|(.* )?(file|{'|'.join(FILE_ALIASES)})( .*)?", re.IGNORECASE)
 _FRACTION = re.compile(r"-?\d*\.\d*[1-9]\d*")
-_FORM = "Without a header, a line holds a path and one class. For anything else, add a header such as file,label."
+_FORMAT_ADVICE = (
+    "Without a header, a line holds a path and one class. For anything else, add a header such as file,label."
+)
 
 
 @dataclass(frozen=True)
@@ -53,17 +58,17 @@ class _Line:
 
 
 def find_lists(root: Path) -> dict[Path, str]:
-    """Return each list with its split: the file itself, or those of a folder with a training list and no manifest."""
+    """Return the split of each list. ``root`` is one list, or a folder with a training list and no manifest."""
     if root.is_file():
-        return {root: ""} if root.suffix.lower() in _ENDINGS and _read_first_lines(root) else {}
-    paths = list_files(root, _ENDINGS) if root.is_dir() and not manifests_in(root) else []
+        return {root: ""} if root.suffix.lower() in _LIST_SUFFIXES and _read_first_lines(root) else {}
+    paths = list_files(root, _LIST_SUFFIXES) if root.is_dir() and not manifests_in(root) else []
     splits = {path: split for path in paths if (split := _find_split(path))}
-    # A file that is called just val.csv is never passed over: if it is no list, reading it says why.
+    # A file that is called exactly val.csv is never ignored: if it is not a valid list, reading it reports why.
     lists = [path for path in splits if path.stem.lower() in SPLITS or _read_first_lines(path)]
-    training = [path for path in lists if splits[path] == "train" and _gives_classes(path)]
+    training = [path for path in lists if splits[path] == "train" and _has_classes(path)]
     if not training or (training == lists and all(map(_repeats_class_folders, lists))):
         return {}
-    return {path: part for part in _PARTS for path in lists if splits[path] == part}
+    return {path: split for split in _SPLIT_PRIORITY for path in lists if splits[path] == split}
 
 
 def _find_split(path: Path) -> str:
@@ -85,7 +90,7 @@ def _may_name_video(line: _Line) -> bool:
     return bool(reader_by_name(line.name) or (line.cells and not _HEADER.fullmatch(line.name)))
 
 
-def _gives_classes(path: Path) -> bool:
+def _has_classes(path: Path) -> bool:
     """Whether a file lists videos with classes. Names without endings must be found: ``epochs 50`` is no video."""
     lines = _read_first_lines(path)
     if not lines or not all(line.cells for line in lines):
@@ -94,7 +99,7 @@ def _gives_classes(path: Path) -> bool:
 
 
 def _repeats_class_folders(path: Path) -> bool:
-    """Whether a list only says what the class folders beside it do. These also name the patients."""
+    """Return whether a list only repeats the class folders next to it, which are preferable as they give patients."""
     if not resolve(registry().get(DatasetSpec, "class-folders").can_read)(path.parent):
         return False
     return _is_one_to_one(_pair_with_top_folders(_split_lines(path, path.read_bytes(), []), path.parent))
@@ -106,8 +111,8 @@ def _pair_with_top_folders(lines: list[_Line], root: Path) -> set[tuple[str, str
     pairs = set()
     for line in lines:
         with suppress(DataError):  # several videos have that name
-            if line.cells and (found := finder.find(line.name, line.path)):
-                pairs.add((line.cells[-1], found.partition("/")[0]))
+            if line.cells and (video_path := finder.find(line.name, line.path)):
+                pairs.add((line.cells[-1], video_path.partition("/")[0]))
     return pairs
 
 
@@ -128,7 +133,11 @@ def _split_lines(path: Path, data: bytes, notes: list[Note]) -> list[_Line]:
 
 
 def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Row], Table, ManifestConfig]:
-    """Return a row for each video, and the settings with the classes. DataError: a line names no video or class."""
+    """Return a row for each video, a table that holds the notes, and the settings with the class names.
+
+    Raises:
+        DataError: if a line has no valid video or class.
+    """
     if len(set(lists.values())) < len(lists):
         raise DataError(f"Of {', '.join(map(str, lists))}, several are of one split. Keep one for each.")
     table = Table(list(lists)[-1], [], {}, [])
@@ -158,15 +167,15 @@ def _find_videos(lines: list[_Line], base: Path) -> list[Path]:
     """Return the video of each line: in the usual folders, in one named like its list, or else anywhere below."""
     folders = (base, base / "videos", base / "rawframes", base.parent, base.parent / "videos")
     get_finder = functools.cache(lambda: index_files(base, with_frames=True))
-    listed_folders: dict[Path, str] = {}  # a missing video must not be taken for its namesake in another folder
+    listed_folders: dict[Path, str] = {}  # a missing video must not match one of the same name in another folder
     videos = []
     for line in lines:
-        places = (folder / respell_path(folder, line.name) for folder in (*folders, base / line.path.stem))
-        found = next(filter(os.path.exists, places), None) or get_finder().find(line.name, line.path)
-        video = Path(os.path.abspath(base / found))
+        candidates = (folder / respell_path(folder, line.name) for folder in (*folders, base / line.path.stem))
+        match = next(filter(os.path.exists, candidates), None) or get_finder().find(line.name, line.path)
+        video = Path(os.path.abspath(base / match))
         listed_folder = PureWindowsPath(line.name).parent.name
-        if not found or listed_folders.setdefault(video, listed_folder) != listed_folder:
-            raise line.make_error(f"no video of its own is found for {line.name!r} in {base}. {_FORM}")
+        if not match or listed_folders.setdefault(video, listed_folder) != listed_folder:
+            raise line.make_error(f"no video of its own is found for {line.name!r} in {base}. {_FORMAT_ADVICE}")
         videos.append(video)
     return videos
 
@@ -175,24 +184,27 @@ def _read_label(line: _Line, has_frame_count: bool) -> str:
     """Return the class of a line; empty if it has none, or -1."""
     cells = line.cells[1:] if has_frame_count else line.cells
     if len(cells) > 1 or any(map(_FRACTION.fullmatch, cells)):
-        raise line.make_error(f"{' '.join(line.cells)!r} is not one class. {_FORM}")
+        raise line.make_error(f"{' '.join(line.cells)!r} is not one class. {_FORMAT_ADVICE}")
     return "" if cells in ([], ["-1"]) else cells[0]
 
 
 def _read_frame_count(line: _Line, folder: Path) -> str:
-    """Return how many of a folder's frames a line takes. MMAction2 reads the first, and its flow has one fewer."""
+    """Return the number of frames that a line specifies.
+
+    It may be less than the folder holds: MMAction2 reads the first frames, and its optical flow has one fewer.
+    """
     count = line.cells[0]
-    present = len(drop_other_streams(list_files(folder, IMAGES)))
-    if not count.isdecimal() or (present and not 0 < int(count) <= present):
+    num_files = len(drop_other_streams(list_files(folder, IMAGES)))
+    if not count.isdecimal() or (num_files and not 0 < int(count) <= num_files):
         raise line.make_error(
-            f"it gives {line.name!r} {count} frames, but the folder holds {present}. Extract the frames again, or "
+            f"it gives {line.name!r} {count} frames, but the folder holds {num_files}. Extract the frames again, or "
             "correct the number."
         )
     return count
 
 
 def take_listed_frames(images: Media, row: Row) -> Media:
-    """Return as many frames as the line of a list takes; all, for any other row."""
+    """Return the clip, cut to the number of frames that its line in a list specifies. Other rows keep all frames."""
     if images.reader != "frames" or _FRAME_COUNT not in row.cells:
         return images
     return replace(images, paths=images.paths[: int(row.cells[_FRAME_COUNT])])
@@ -200,20 +212,25 @@ def take_listed_frames(images: Media, row: Row) -> Media:
 
 def _name_case(video: Path, base: Path) -> str:
     """Return a video's path without its ending, from the lowest folder that it shares with the lists."""
-    shared = next((folder for folder in video.parents if base.is_relative_to(folder)), video.parent)
-    return video.with_name(stem(video)).relative_to(shared).as_posix()
+    common_folder = next((folder for folder in video.parents if base.is_relative_to(folder)), video.parent)
+    return video.with_name(stem(video)).relative_to(common_folder).as_posix()
 
 
 def _name_classes(rows: list[Row], table: Table, config: ManifestConfig) -> tuple[list[Row], Table, ManifestConfig]:
-    """Give each class one spelling. Numbers get names if all have one, unless the user or model knows the numbers."""
-    new = NewData.get_current()
-    known = config.labels or config.classes or (new.list_classes("classification", "ordinal") if new else ())
+    """Unify the spelling of classes, and replace class numbers by names if all have one.
+
+    Numbers are kept if the settings or the model already use them as class names.
+    """
+    new_data = NewData.get_current()
+    known_classes = (
+        config.labels or config.classes or (new_data.list_classes("classification", "ordinal") if new_data else ())
+    )
     column = replace(table, rows=[(number, row.cells) for number, row in enumerate(rows, 1)]).column("label")
     labels = set(column.texts.values())
     names = _find_class_names(rows, table)
-    if not all(label.isdecimal() and label in names and label not in known for label in labels):
-        names = column.classes(known, "labels")
-    elif not known:
+    if not all(label.isdecimal() and label in names and label not in known_classes for label in labels):
+        names = column.classes(known_classes, "labels")
+    elif not known_classes:
         config = replace(config, labels=tuple(names[label] for label in sorted(labels, key=int)))
     named_rows = []
     for row in rows:

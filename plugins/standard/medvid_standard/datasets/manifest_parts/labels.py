@@ -13,11 +13,11 @@ from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.remarks import Note
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.manifest_parts.class_names import list_classes
-from medvid_standard.datasets.manifest_parts.frame_labels import of_whole_clip, read_anomaly
+from medvid_standard.datasets.manifest_parts.frame_labels import parse_clip_flag, read_anomaly
 from medvid_standard.datasets.tables import read_number
 
 Cells = dict[str, str]
-Numbered = Sequence[tuple[int, Cells]]
+NumberedRows = Sequence[tuple[int, Cells]]
 """Rows of a table by column, each with its line number."""
 
 
@@ -35,8 +35,8 @@ class LabelConfig:
         frame_classes: the class names of ``frame_labels`` in order; default: those found, in natural order.
         unmarked: what the time without a frame label means: ``background`` if nothing happens in it, or ``unknown``.
             ``auto`` decides where the files show it, and otherwise stops.
-        subjects: in tables of time, read only the rows of these subjects. Default: all.
-        observers: in tables of time, read only the rows of these observers, or of these observations of BORIS.
+        subjects: in event tables, read only the rows of these subjects. Default: all.
+        observers: in event tables, read only the rows of these observers, or of these observations of BORIS.
     """
 
     labels: tuple[str, ...] = ()
@@ -50,19 +50,19 @@ class LabelConfig:
 
 
 @dataclass(frozen=True)
-class Column:
-    """One column with something to predict, which has the name of its output.
+class TargetColumn:
+    """A manifest column that holds a prediction target. It has the same name as its output.
 
     Attributes:
         output: what a model predicts.
-        frames: whether the column may describe single frames.
+        has_frame_labels: whether the column may describe single frames.
     """
 
     output: OutputSpec
-    frames: bool = False
+    has_frame_labels: bool = False
 
     def read(
-        self, cells: Cells, clip: CineInfo, where: str, notes: list[Note]
+        self, cells: Cells, clip: CineInfo, location: str, notes: list[Note]
     ) -> tuple[Target | None, tuple[float, ...]]:
         """Return a row's value for its clip (None without one) and for each of its frames (empty without any).
 
@@ -75,70 +75,76 @@ class Column:
         if not text:
             return None, ()
         if self.output.task == "regression":
-            return read_number(cells, name, where), ()
+            return read_number(cells, name, location), ()
         if self.output.task == "multilabel":
             present = split_labels(text)
             return tuple(float(label in present) for label in classes), ()
         if self.output.task == "anomaly":
-            abnormal, of_frames = read_anomaly(text, clip, f"{where}, column {name}", notes)
-            return abnormal, of_frames if self.frames else ()
+            abnormal, per_frame = read_anomaly(text, clip, f"{location}, column {name}", notes)
+            return abnormal, per_frame if self.has_frame_labels else ()
         return classes.index(text), ()
 
 
-def find_columns(rows: Numbered, config: LabelConfig, table: Path) -> list[Column]:
+def find_columns(rows: NumberedRows, config: LabelConfig, table: Path) -> list[TargetColumn]:
     """Return the columns that are filled in any row, in the order label, numbers, anomaly.
 
     Raises:
         DataError: if a cell cannot be understood, a label is not among the configured ones, or all are the same.
         ConfigError: if settings contradict each other, or two outputs would have the same name.
     """
-    numbers = (number_column(rows, name, table) for name in config.targets)
-    columns = [column for column in (_label(rows, config, table), *numbers, _anomalies(rows)) if column]
+    numbers = (find_number_column(rows, name, table) for name in config.targets)
+    columns = [
+        column for column in (_find_label_column(rows, config, table), *numbers, _find_anomaly_column(rows)) if column
+    ]
     names = ["mask", *(column.output.name for column in columns)]
-    twice = next((name for name, count in Counter(names).items() if count > 1), None)
-    if twice:
-        raise ConfigError(f"dataset.targets={list(config.targets)}: {twice!r} would be predicted twice.")
+    duplicate = next((name for name, count in Counter(names).items() if count > 1), None)
+    if duplicate:
+        raise ConfigError(f"dataset.targets={list(config.targets)}: {duplicate!r} would be predicted twice.")
     return columns
 
 
-def _said(rows: Numbered, column: str) -> list[tuple[int, str]]:
-    """Row number and text of the cells that are not empty."""
+def _list_filled_cells(rows: NumberedRows, column: str) -> list[tuple[int, str]]:
+    """Return the row number and text of each non-empty cell of a column."""
     return [(number, cells[column]) for number, cells in rows if cells.get(column)]
 
 
 def split_labels(text: str) -> list[str]:
     """Return the labels in a cell that may hold several."""
-    return [part.strip() for part in text.split("|") if part.strip()]
+    return [label.strip() for label in text.split("|") if label.strip()]
 
 
-def _label(rows: Numbered, config: LabelConfig, table: Path) -> Column | None:
-    """The class, grade or labels of a clip."""
+def _find_label_column(rows: NumberedRows, config: LabelConfig, table: Path) -> TargetColumn | None:
+    """Return the column ``label`` as a classification, ordinal or multilabel target; None if it is empty."""
     if config.ordinal and config.multilabel:
         raise ConfigError("dataset.ordinal and dataset.multilabel cannot both be true: grades exclude one another.")
-    said = _said(rows, "label")
-    if not said:
+    cells = _list_filled_cells(rows, "label")
+    if not cells:
         return None
-    used = [(number, part) for number, text in said for part in (split_labels(text) if config.multilabel else [text])]
-    task = "multilabel" if config.multilabel else "ordinal" if config.ordinal else "classification"
+    if config.multilabel:
+        task = "multilabel"
+        labels = [(number, label) for number, text in cells for label in split_labels(text)]
+    else:
+        task = "ordinal" if config.ordinal else "classification"
+        labels = cells
     configured = config.labels
-    if config.multilabel and not configured and (new := NewData.get_current()):
-        known = new.list_classes(task)
-        if {name for _, name in used} < {*known}:  # the labels that no row has are taken to apply to none
-            configured = new.assumed["labels"] = known
-    names = list_classes(used, configured, "labels", table, least=1 if config.multilabel else 2)
-    return Column(OutputSpec(name="label", task=task, classes=names))
+    if config.multilabel and not configured and (new_data := NewData.get_current()):
+        model_classes = new_data.list_classes(task)
+        if {name for _, name in labels} < {*model_classes}:  # the labels that no row has are taken to apply to none
+            configured = new_data.assumed["labels"] = model_classes
+    names = list_classes(labels, configured, "labels", table, min_classes=1 if config.multilabel else 2)
+    return TargetColumn(OutputSpec(name="label", task=task, classes=names))
 
 
 def make_column_error(table: Path, name: str, setting: str, columns: Sequence[str]) -> DataError:
     """Return the error for a setting that names none of the columns of a table."""
-    same = [column for column in columns if term(name) and term(column) is term(name)]
-    hint = f" Here it is called {same[0]!r}: name that instead." if same else did_you_mean(name, columns)
+    synonyms = [column for column in columns if term(name) and term(column) is term(name)]
+    hint = f" Here it is called {synonyms[0]!r}: name that instead." if synonyms else did_you_mean(name, columns)
     return DataError(
         f"{table} has no column {name!r}, which dataset.{setting} names.{hint} Columns found: {few(columns, 40)}."
     )
 
 
-def number_column(rows: Numbered, name: str, table: Path, setting: str = "targets") -> Column:
+def find_number_column(rows: NumberedRows, name: str, table: Path, setting: str = "targets") -> TargetColumn:
     """Return the column named by a setting, with a number for each clip.
 
     Raises:
@@ -146,15 +152,15 @@ def number_column(rows: Numbered, name: str, table: Path, setting: str = "target
     """
     if not any(name in cells for _, cells in rows):
         raise make_column_error(table, name, setting, sorted({column for _, cells in rows for column in cells}))
-    if not _said(rows, name):
+    if not _list_filled_cells(rows, name):
         raise DataError(f"{table}: the column {name!r}, which dataset.{setting} names, is empty in every row.")
-    return Column(OutputSpec(name=name, task="regression", classes=(name,)))
+    return TargetColumn(OutputSpec(name=name, task="regression", classes=(name,)))
 
 
-def _anomalies(rows: Numbered) -> Column | None:
-    """Whether, or where, a clip is abnormal."""
-    said = {text for _, text in _said(rows, "anomaly")}
-    if not said:
+def _find_anomaly_column(rows: NumberedRows) -> TargetColumn | None:
+    """Return the column ``anomaly``, which marks abnormal clips or frames; None if it is empty."""
+    texts = {text for _, text in _list_filled_cells(rows, "anomaly")}
+    if not texts:
         return None
-    frames = any(of_whole_clip(text) is None for text in said)
-    return Column(OutputSpec(name="anomaly", task="anomaly", classes=("anomaly",)), frames)
+    has_frame_labels = any(parse_clip_flag(text) is None for text in texts)
+    return TargetColumn(OutputSpec(name="anomaly", task="anomaly", classes=("anomaly",)), has_frame_labels)

@@ -13,13 +13,13 @@ class ManifestConfig(LabelConfig, MaskConfig):
     Attributes:
         classes: in a table without masks, a synonym of ``labels``.
         points: names of the points in order; default: those found, in natural order.
-        min_likelihood: leave out points whose value in the column ``likelihood`` or ``confidence`` is lower than this.
+        min_likelihood: exclude points whose value in the column ``likelihood`` or ``confidence`` is lower than this.
         label_column: the column that holds the label.
         group_column: the column that names the patient.
         covariates: columns of numbers known in addition to the images, such as age; an empty cell is NaN.
         progression: a column with a number to forecast. Each case then consists of a patient's earlier visits, and its
             target is the number at the next visit (see `medvid_standard.datasets.manifest_parts.visits`).
-        series_column: with ``progression``, a column that tells a patient's separate series apart, such as two eyes.
+        series_column: with ``progression``, a column that distinguishes a patient's separate series, such as two eyes.
         horizon: what ``predict`` forecasts for: a date, or a time after the last measurement, such as ``6months``.
     """
 

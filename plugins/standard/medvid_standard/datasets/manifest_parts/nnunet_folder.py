@@ -19,35 +19,40 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import Row, manifests
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.tables import Table
 
-_PARTS = {"Tr": "train", "Val": "val", "Ts": "test"}
+_SPLIT_BY_SUFFIX = {"Tr": "train", "Val": "val", "Ts": "test"}
 _CHANNEL = re.compile(r"_\d{4}$")
 _BEFORE_FRAME = re.compile(r".+?(?=[-_. ]+(frame|slice)[-_ ]*\d)", re.IGNORECASE)
 _NAMED_PATIENT = re.compile(r".*?(patient|subject|case|video|seq|(?<![a-z])p)[-_ ]*\d+(?=[-_. ]|$)", re.IGNORECASE)
 _UP_TO_NUMBER = r"\D*\d[^-_. ]*(?=[-_. ])"
-"""A part of a name up to the end of its first word with a digit, if another word follows."""
+"""The prefix of a name up to the end of its first word with a digit, if another word follows."""
 _FEW = 4
+"""A prefix is no patient id if it forms at most this many groups, and one of them has more names than this."""
 
 
 def can_read(root: Path) -> bool:
-    """Whether there is ``imagesTr``, with ``dataset.json`` or numbered channels, and no manifest."""
+    """Return whether there is ``imagesTr``, with ``dataset.json`` or numbered channels, and no manifest."""
     is_nnunet = (root / "dataset.json").is_file() or any(root.glob("imagesTr/*_0000.*"))
     return (root / "imagesTr").is_dir() and is_nnunet and not manifests_in(root)
 
 
 def read_folder(root: Path, config: ManifestConfig) -> tuple[list[Row], Table, ManifestConfig]:
-    """Return a row for each case, and the settings with the classes. DataError: the folder breaks nnU-Net's format."""
+    """Return a row for each case, a table that holds the notes, and the settings with the class names.
+
+    Raises:
+        DataError: if the folder violates nnU-Net's format.
+    """
     table = Table(root / "dataset.json", [], {}, [])
     description = read_json(table.path)
     folds = root / "splits_final.json"
     try:
         config = _name_classes(description.get("labels", {}), config, table.notes)
-        validated = set(parse_json(folds.read_bytes())[0]["val"] if folds.is_file() else ())
+        val_cases = set(parse_json(folds.read_bytes())[0]["val"] if folds.is_file() else ())
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         raise DataError(f"{root}: correct the labels in {table.path.name}, or {folds.name} ({error}).") from None
-    cases = _list_cases(root, description, validated)
+    cases = _list_cases(root, description, val_cases)
     patients = _find_patients(cases)
-    if stated := read_cases(root, list(cases), table.notes):
-        patients |= {case: row["group_id"] for case, row in stated.items() if row["group_id"]}
+    if case_rows := read_cases(root, list(cases), table.notes):
+        patients |= {case: row["group_id"] for case, row in case_rows.items() if row["group_id"]}
     else:
         count = counted(len(set(patients.values())), "patient")
         table.notes.append(Remark("note", f"by their names, the cases are of {count}; if not, name these in cases.csv"))
@@ -55,25 +60,25 @@ def read_folder(root: Path, config: ManifestConfig) -> tuple[list[Row], Table, M
     return [Row(number, cells) for number, cells in enumerate(rows, 1)], table, config
 
 
-def _list_cases(root: Path, description: dict[str, Any], validated: Collection[str]) -> dict[str, dict[str, str]]:
-    """Return the file, mask and split of each case. DataError: there is none, or one has several channels."""
+def _list_cases(root: Path, description: dict[str, Any], val_cases: Collection[str]) -> dict[str, dict[str, str]]:
+    """Return the file, mask and split of each case. Raises `DataError` if there is none, or it has several channels."""
     # The Decathlon names an image like its mask, and keeps all channels in one file.
     is_decathlon = any((root / "labelsTr" / path.name).exists() for path in _list_files(root / "imagesTr"))
     has_stacked_channels = is_decathlon and len(description.get("modality", ())) > 1
     cases: dict[str, dict[str, str]] = {}
-    for part, split in _PARTS.items():
-        masks = {stem(path): f"labels{part}/{path.name}" for path in _list_files(root / f"labels{part}")}
+    for suffix, split in _SPLIT_BY_SUFFIX.items():
+        masks = {stem(path): f"labels{suffix}/{path.name}" for path in _list_files(root / f"labels{suffix}")}
         names = set()
-        for image in _list_files(root / f"images{part}"):
+        for image in _list_files(root / f"images{suffix}"):
             name = stem(image) if is_decathlon else _CHANNEL.sub("", stem(image))
             if name in names or has_stacked_channels:
                 raise DataError(f"{image}: the case has several channels. Keep one, also in dataset.json.")
             names.add(name)
-            case = f"images{part}/{name}" if name in cases else name  # a part may number its cases anew
+            case = f"images{suffix}/{name}" if name in cases else name  # each split may restart the numbering
             cases[case] = {
-                "file": f"images{part}/{image.name}",
+                "file": f"images{suffix}/{image.name}",
                 "mask": masks.get(name, ""),
-                "split": "val" if split == "train" and name in validated else split,
+                "split": "val" if split == "train" and name in val_cases else split,
             }
     if not cases:
         raise DataError(f"{root / 'imagesTr'} holds no NIfTI, NRRD or picture files. Convert the images to these.")
@@ -89,7 +94,9 @@ def _name_classes(labels: dict[str, Any], config: ManifestConfig, notes: list[No
     """Return the settings with the classes of ``dataset.json``, unless the user has set them."""
     if all(map(str.isdecimal, labels)):  # version 1 and the Decathlon give the name of each number
         labels = {name: number for number, name in labels.items()}
-    regions = {name: list(map(int, own)) if isinstance(own, list) else [int(own)] for name, own in labels.items()}
+    regions = {
+        name: list(map(int, value)) if isinstance(value, list) else [int(value)] for name, value in labels.items()
+    }
     if config.mask_ignore < 0 and "ignore" in regions:
         config = replace(config, mask_ignore=regions["ignore"][0])
     values = sorted({0}.union(*regions.values()) - {config.mask_ignore})
@@ -104,9 +111,9 @@ def _name_classes(labels: dict[str, Any], config: ManifestConfig, notes: list[No
 
 def _find_patients(cases: Collection[str]) -> dict[str, str]:
     """Return the patient of each case: what its name begins with, as ``p01`` in ``p01_2CH_ED``, or else the case."""
-    videos = {case: case for case in cases} | _match_beginnings(_BEFORE_FRAME, cases)
+    videos = {case: case for case in cases} | _match_prefixes(_BEFORE_FRAME, cases)
     names = set(videos.values())
-    patients = _match_beginnings(_NAMED_PATIENT, names)
+    patients = _match_prefixes(_NAMED_PATIENT, names)
     patients |= _find_numbered_patients(names - patients.keys())
     return {case: patients.get(video, video) for case, video in videos.items()}
 
@@ -116,15 +123,15 @@ def _find_numbered_patients(names: Collection[str]) -> dict[str, str]:
 
     A number that makes only a few large groups is that of a hospital, a year or a view.
     """
-    for numbers in (1, 2, 3):
-        patients = _match_beginnings(re.compile(_UP_TO_NUMBER * numbers), names)
+    for num_numbers in (1, 2, 3):
+        patients = _match_prefixes(re.compile(_UP_TO_NUMBER * num_numbers), names)
         sizes = Counter(patients.values()).values()
         if sizes and (len(sizes) > _FEW or max(sizes) <= _FEW):
             return patients
     return {}
 
 
-def _match_beginnings(pattern: re.Pattern[str], names: Collection[str]) -> dict[str, str]:
-    """Return the beginning of each name that a pattern fits. If that is always the same, it tells nobody apart."""
-    beginnings = {name: match[0] for name in names if (match := pattern.match(name))}
-    return beginnings if len(set(beginnings.values())) > 1 else {}
+def _match_prefixes(pattern: re.Pattern[str], names: Collection[str]) -> dict[str, str]:
+    """Return the prefix of each name that matches a pattern; empty if all are the same, and so distinguish nothing."""
+    prefixes = {name: match[0] for name in names if (match := pattern.match(name))}
+    return prefixes if len(set(prefixes.values())) > 1 else {}

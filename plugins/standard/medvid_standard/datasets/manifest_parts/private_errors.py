@@ -11,14 +11,20 @@ from medvid.media.formats import stem
 from medvid_core.data.cases import Case, Source
 from medvid_core.errors import DataError
 from medvid_standard.datasets.manifest_parts.events.files import MEDIA_COLUMN
-from medvid_standard.datasets.manifest_parts.manifest_rows import FILE, KNOWN, PATHS, is_manifest, manifests_in
+from medvid_standard.datasets.manifest_parts.manifest_rows import (
+    FILE_ALIASES,
+    KNOWN_COLUMNS,
+    PATH_COLUMNS,
+    is_manifest,
+    manifests_in,
+)
 from medvid_standard.formats.detect import clip_reader
 from medvid_standard.tables import open_table
 
 
 @contextmanager
-def concealing_errors(root: Path | None) -> Iterator[None]:
-    """If a manifest names its files or cases after patients, let the errors of a block call them by their rows."""
+def pseudonymise_errors(root: Path | None) -> Iterator[None]:
+    """Replace file and case names that may identify patients by row numbers, in any `DataError` of the block."""
     try:
         yield
     except DataError as error:
@@ -28,22 +34,30 @@ def concealing_errors(root: Path | None) -> Iterator[None]:
 
 
 def _list_rows(root: Path) -> dict[str, Case]:
-    """Return what each row says of its case, by the name of the row; nothing if there is no readable manifest."""
-    paths = manifests_in(root) if root.is_dir() else [root] if root.is_file() and is_manifest(root) else []
+    """Return a provisional case for each row, keyed by ``row N``; empty if there is no readable manifest."""
+    paths = []
+    if root.is_dir():
+        paths = manifests_in(root)
+    elif root.is_file() and is_manifest(root):
+        paths = [root]
     if not paths:
         return {}
     try:
-        table = open_table(paths[0], optional=dict.fromkeys(KNOWN, ()) | {"file": (*FILE, *MEDIA_COLUMN)})
+        table = open_table(
+            paths[0], optional=dict.fromkeys(KNOWN_COLUMNS, ()) | {"file": (*FILE_ALIASES, *MEDIA_COLUMN)}
+        )
     except DataError:
         return {}
     return {
-        f"row {number}": _sketch_case(cells, table.path.parent) for number, cells in table.rows if cells.get("file")
+        f"row {number}": _make_unchecked_case(cells, table.path.parent)
+        for number, cells in table.rows
+        if cells.get("file")
     }
 
 
-def _sketch_case(cells: dict[str, str], folder: Path) -> Case:
+def _make_unchecked_case(cells: dict[str, str], folder: Path) -> Case:
     """Return the names and files of a row, without reading or checking any of them."""
-    files = {column: re.sub(r"[/\\][^/\\]*[*?].*", "", cells[column]) for column in PATHS if cells.get(column)}
+    files = {column: re.sub(r"[/\\][^/\\]*[*?].*", "", cells[column]) for column in PATH_COLUMNS if cells.get(column)}
     video = Path(files.pop("file"))
     reader = clip_reader(folder / video) if os.path.isfile(folder / video) else ""
     streams = {column: Source(reader="", paths=(str(folder / file),)) for column, file in files.items()}
@@ -54,5 +68,5 @@ def _sketch_case(cells: dict[str, str], folder: Path) -> Case:
         study_id=cells.get("study_id", ""),
         frames=1,
         streams={"video": Source(reader=reader, paths=(str(folder / video),)), **streams},
-        metadata={column: cell for column, cell in cells.items() if column not in KNOWN},
+        metadata={column: cell for column, cell in cells.items() if column not in KNOWN_COLUMNS},
     )

@@ -14,7 +14,7 @@ from medvid_standard.tables.numbers import parse
 
 YEAR_S = 365.25 * DAY_S
 
-_SECONDS = {
+_SECONDS_PER_UNIT = {
     "s": 1.0,
     "min": 60.0,
     "h": 3600.0,
@@ -25,100 +25,101 @@ _SECONDS = {
 }
 _DICOM = re.compile(r"((?:1[89]|2[0-2])\d{6})(\d\d(?:\d\d(?:\d\d(?:\.\d{1,6})?)?)?)?([+-]\d{4})?")  # DA and DT
 _NO_DATE = re.compile(r"0{8}|0000-00-00( 00:00:00)?|00[./]00[./]0{2,4}|9{8}")
-_MOST_DAYS = 100_000  # a spreadsheet counts days from 1900
+_MAX_DAYS = 100_000  # a spreadsheet counts days from 1900
 _DAY_COUNTS = ((693_962, 767_011), (2_415_020, 2_488_070))  # from 1900 to 2100, as MATLAB's and as Julian days
-_REMEDY = "Write dates as 2020-12-31, or days since the patient's first visit."
+_ADVICE = "Write dates as 2020-12-31, or days since the patient's first visit."
 
 
-def visit_seconds(column: TableColumn) -> dict[int, float]:
+def read_visit_seconds(column: TableColumn) -> dict[int, float]:
     """Return the time of each row that has one, in seconds from an arbitrary start.
 
     Raises:
         DataError: a cell is neither a date nor a time span, the column mixes both, or its numbers cannot be days.
     """
     texts = replace(column, texts=column.known()).known(lambda text: bool(_NO_DATE.fullmatch(text)))
-    dates = {row: _with_dashes(text) for row, text in texts.items() if readings(_with_dashes(text))}
+    dates = {row: _convert_dicom_date(text) for row, text in texts.items() if readings(_convert_dicom_date(text))}
     numbers = {row: text for row, text in texts.items() if row not in dates}
     for row, text in numbers.items():
         if parse(text) is None:
             raise DataError(f"{column.where(row)}: it is neither a date such as 2021-03-04 nor a number of days.")
-    seconds = _spans(replace(column, texts=numbers))
+    seconds = _parse_durations(replace(column, texts=numbers))
     if dates and numbers:
         raise DataError(
             f"{column.table}: some visit_time are dates and some are numbers of days (rows {min(dates)} and "
             f"{min(numbers)}). Use one form for all; a spreadsheet may have turned dates into numbers."
         )
-    return _moments(replace(column, texts=dates)) if dates else seconds
+    return _parse_dates(replace(column, texts=dates)) if dates else seconds
 
 
 def read_horizon(text: str, column: TableColumn) -> tuple[float, bool]:
-    """Return ``dataset.horizon`` in seconds, and whether it is a date on the clock of `visit_seconds`.
+    """Return ``dataset.horizon`` in seconds, and whether it is a date on the clock of `read_visit_seconds`.
 
     Raises:
         ConfigError: it is neither a date nor a time span, or it is a date and the column holds none.
     """
     if re.fullmatch(r"\d{4}-\d\d-\d\d", text) and readings(text):
-        if not any(readings(_with_dashes(cell)) for cell in column.texts.values()):
+        if not any(readings(_convert_dicom_date(cell)) for cell in column.texts.values()):
             raise ConfigError(f"dataset.horizon is a date, but {column.table} has none. Give a time, such as 6months.")
         return datetime.datetime.fromisoformat(text).replace(tzinfo=datetime.UTC).timestamp(), True
     span = parse(text)
-    if span is None or span.unit not in _SECONDS or span.value <= 0:
+    if span is None or span.unit not in _SECONDS_PER_UNIT or span.value <= 0:
         raise ConfigError(
             "dataset.horizon cannot be read. Give a date, such as 2030-12-31, or a time above 0 with its unit, such "
             "as 90days, 6months or 2years."
         )
-    return span.value * _SECONDS[span.unit], False
+    return span.value * _SECONDS_PER_UNIT[span.unit], False
 
 
-def _with_dashes(text: str) -> str:
+def _convert_dicom_date(text: str) -> str:
     """Return a DICOM date, with or without time and zone, in ISO form; any other text as it is."""
-    if not (found := _DICOM.fullmatch(strip_decimal_zeros(text))):
+    if not (match := _DICOM.fullmatch(strip_decimal_zeros(text))):
         return text
-    day, time, zone = found.groups("")
+    day, time, zone = match.groups("")
     return f"{day[:4]}-{day[4:6]}-{day[6:]}T{time or '00'}{zone}"
 
 
-def _moments(column: TableColumn) -> dict[int, float]:
+def _parse_dates(column: TableColumn) -> dict[int, float]:
     """Read dates; those without a time zone count as UTC."""
     moments = column.dates()
     if len({moment.tzinfo is None for moment in moments.values()}) > 1:
         column.note("only some dates have a time zone: the others are taken for UTC, which may be hours off")
-    short = (re.fullmatch(r"(\d\d?)([-/.])\d\d?\2(\d\d)", text) for text in column.texts.values())
-    if (forms := list(filter(None, short))) and all(len(form[1]) == 2 and int(form[3]) <= 31 for form in forms):
-        if any(form[2] == "-" for form in forms):
-            raise DataError(f"{column.where(min(moments))}: a year of two digits could come first or last. {_REMEDY}")
+    matches = (re.fullmatch(r"(\d\d?)([-/.])\d\d?\2(\d\d)", text) for text in column.texts.values())
+    short_dates = list(filter(None, matches))  # with years of two digits
+    if short_dates and all(len(date[1]) == 2 and int(date[3]) <= 31 for date in short_dates):
+        if any(date[2] == "-" for date in short_dates):
+            raise DataError(f"{column.where(min(moments))}: a year of two digits could come first or last. {_ADVICE}")
         column.note("the last two digits of each date are taken for its year: write all four to be sure")
     return {row: moment.replace(tzinfo=moment.tzinfo or datetime.UTC).timestamp() for row, moment in moments.items()}
 
 
-def _spans(column: TableColumn) -> dict[int, float]:
+def _parse_durations(column: TableColumn) -> dict[int, float]:
     """Read numbers of days, or of the unit that the header or the cells name."""
     values = column.numbers()
-    stated = {row: number.unit for row in values if (number := parse(column.texts[row])) and number.unit}
-    header = split_header(column.name)[1]
-    unit = header or next(iter(stated.values()), "")
+    cell_units = {row: number.unit for row in values if (number := parse(column.texts[row])) and number.unit}
+    header_unit = split_header(column.name)[1]
+    unit = header_unit or next(iter(cell_units.values()), "")
     for row, value in values.items():
-        if unit and unit not in _SECONDS:
-            raise DataError(f"{column.where(row)}: {unit} is no unit of time. {_REMEDY}")
-        if value and not header and row not in stated and unit not in ("", "days"):
+        if unit and unit not in _SECONDS_PER_UNIT:
+            raise DataError(f"{column.where(row)}: {unit} is no unit of time. {_ADVICE}")
+        if value and not header_unit and row not in cell_units and unit not in ("", "days"):
             raise DataError(f"{column.where(row)}: it has no unit, while others are in {unit}. Use one form for all.")
-        if not unit and (what := _not_days(column.texts[row], value)):
-            raise DataError(f"{column.where(row)}: it is no number of days, but looks like {what}. {_REMEDY}")
+        if not unit and (resemblance := _describe_implausible_days(column.texts[row], value)):
+            raise DataError(f"{column.where(row)}: it is no number of days, but looks like {resemblance}. {_ADVICE}")
     if not unit and values and all(1950 <= value <= 2100 for value in values.values()):
         raise DataError(
-            f"{column.table}, column {column.name}: all numbers look like calendar years, not days. {_REMEDY} If only "
+            f"{column.table}, column {column.name}: all numbers look like calendar years, not days. {_ADVICE} If only "
             "years are known, call the column 'visit_time (years)'; if they are days, 'visit_time (days)'."
         )
     if not unit and {-99, -999, -9999, 9999, 99999} & set(values.values()):
         remedy = "empty the cell if the time is unknown, or else call the column 'visit_time (days)'"
         column.note(Remark("guess", f"a code such as -99 or 9999 is taken for days: {remedy}"))
-    return {row: value * _SECONDS[unit or "days"] for row, value in values.items()}
+    return {row: value * _SECONDS_PER_UNIT[unit or "days"] for row, value in values.items()}
 
 
-def _not_days(text: str, value: float) -> str:
-    """Return what a number looks like if it cannot count days; else an empty text."""
+def _describe_implausible_days(text: str, value: float) -> str:
+    """Describe what a number looks like if it cannot be a count of days; otherwise return ""."""
     padded_date = re.fullmatch(r"0\d(0[1-9]|1[0-2])\d\d", text)
-    if not padded_date and (abs(value) < _MOST_DAYS or any(low <= value <= high for low, high in _DAY_COUNTS)):
+    if not padded_date and (abs(value) < _MAX_DAYS or any(low <= value <= high for low, high in _DAY_COUNTS)):
         return ""
     if abs(value) >= 1e8:
         return "Unix time, or a date and time without dashes"

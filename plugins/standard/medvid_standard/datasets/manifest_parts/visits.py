@@ -1,4 +1,4 @@
-"""Patients' visits as histories: recordings and measurements so far, and a number to forecast for the next visit."""
+"""Longitudinal cases for forecasting: a patient's visits so far are the input, and the next measurement the target."""
 
 import itertools
 import math
@@ -12,19 +12,20 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, few
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.manifest_parts.visit_times import YEAR_S, read_horizon, visit_seconds
+from medvid_standard.datasets.manifest_parts.visit_times import YEAR_S, read_horizon, read_visit_seconds
 from medvid_standard.formats.joined import join
 from medvid_standard.tables import TableColumn
 from medvid_standard.tables.columns import rows_named
 
-_NO_HORIZON = (
+_NO_HORIZON_NOTE = (
     "to forecast a visit that has not happened, add dataset.horizon=6months or a date, or a row with only its "
     "group_id and visit_time"
 )
 _SAME_VISIT_S = DAY_S / 2
-_LONG_GAP_S, _LONGEST_GAP_S = 15 * YEAR_S, 40 * YEAR_S
+_LONG_GAP_S = 15 * YEAR_S  # a longer gap between visits gets a warning
+_LONGEST_GAP_S = 40 * YEAR_S  # a longer one is an error
 
-_Timed = list[tuple[float, int, Case]]
+_TimedClips = list[tuple[float, int, Case]]
 """The clips of a patient, the oldest first, each with its time and its row."""
 
 _Timing = tuple[float | None, tuple[float, ...]]
@@ -47,7 +48,7 @@ class Visit:
 
 
 @dataclass(frozen=True)
-class Outlook:
+class ForecastTimes:
     """The times that ``predict`` forecasts for.
 
     Attributes:
@@ -60,21 +61,21 @@ class Outlook:
 
 
 def name_series(patient: str, series: str) -> str:
-    """Return the beginning of the ids of a series' cases."""
+    """Return the prefix of the case ids of one series, such as a patient's left eye."""
     return f"{patient}/{series}" if series else patient
 
 
-def next_output(number: str) -> OutputSpec:
+def make_forecast_output(target: str) -> OutputSpec:
     """Return the output to forecast: the number at the next visit."""
-    return OutputSpec(name=f"next_{number}", task="regression", classes=(f"next_{number}",))
+    return OutputSpec(name=f"next_{target}", task="regression", classes=(f"next_{target}",))
 
 
 def list_histories(
     clips: Sequence[Case],
-    number: str,
+    target: str,
     column: TableColumn,
     rows: Mapping[str, int],
-    outlook: Outlook | None,
+    forecast_times: ForecastTimes | None,
     listing: Listing,
 ) -> list[Case]:
     """Return a case for every visit except a patient's first.
@@ -84,24 +85,24 @@ def list_histories(
     examination, whose number is forecast once, from earlier examinations; k still counts every distinct time.
 
     Args:
-        clips: the recordings, with ``visit_time``; the number is a target if it is known.
-        number: name of the number.
+        clips: the recordings, with ``visit_time``, and with the measurement as a target where it is known.
+        target: the name of the measurement to forecast.
         column: the table's ``visit_time``, which receives notes.
         rows: the row of each clip in that column, by its id.
-        outlook: adds cases without a target, ``<group_id>/in-<n>-days``, for times after the last measurement.
-        listing: receives the visits that are left out.
+        forecast_times: adds cases without a target, ``<group_id>/in-<n>-days``, for times after the last measurement.
+        listing: receives the visits that are skipped.
 
     Raises:
         DataError: no clip has a visit time, one cannot be read, or a visit has two numbers.
     """
-    if not (seconds := visit_seconds(column)):
+    if not (seconds := read_visit_seconds(column)):
         raise DataError(
-            f"{column.table}: no row has a visit_time, without which dataset.progression={number} cannot find the "
+            f"{column.table}: no row has a visit_time, without which dataset.progression={target} cannot find the "
             "next visit. Fill the column visit_time with dates (2021-03-04) or numbers of days."
         )
     cases: list[Case] = []
     with_one_visit = []
-    patients: dict[str, _Timed] = {}
+    patients: dict[str, _TimedClips] = {}
     for clip in clips:
         if (row := rows[clip.case_id]) in seconds:
             series = name_series(clip.group_id, clip.metadata.get(SERIES, ""))
@@ -109,75 +110,83 @@ def list_histories(
         else:
             listing.skipped[clip.case_id] = "it has no visit_time"
     for timed in patients.values():
-        timed.sort(key=lambda each: each[0])
+        timed.sort(key=lambda entry: entry[0])
         _check_gaps(timed, column)
-    hourly = _is_hourly(patients, number, column)
-    horizon = read_horizon(outlook.horizon, column) if outlook and outlook.horizon else None
+    is_hourly = _is_hourly(patients, target, column)
+    horizon = read_horizon(forecast_times.horizon, column) if forecast_times and forecast_times.horizon else None
     for series, timed in patients.items():
-        examinations = _examinations(timed, number, hourly, column)
-        found = {} if horizon else _look_back(series, examinations, number)
-        if outlook:
-            planned = [row for name in {series, timed[0][2].group_id} for row in outlook.planned.get(name, ())]
+        examinations = _group_examinations(timed, target, is_hourly, column)
+        forecasts = {} if horizon else _list_past_forecasts(series, examinations, target)
+        if forecast_times:
+            planned = [row for name in {series, timed[0][2].group_id} for row in forecast_times.planned.get(name, ())]
             times_s = [seconds[row] for row in planned if row in seconds]
-            found = {name: case for name, case in found.items() if isinstance(case, Case)}  # nobody asked for the rest
-            found |= _look_ahead(series, examinations, number, times_s, horizon)
-        if not found:
+            # Past visits that cannot be forecast are not worth reporting in a prediction.
+            forecasts = {name: case for name, case in forecasts.items() if isinstance(case, Case)}
+            forecasts |= _list_future_forecasts(series, examinations, target, times_s, horizon)
+        if not forecasts:
             with_one_visit.append(series)
-        cases += [case for case in found.values() if isinstance(case, Case)]
-        listing.skipped |= {name: reason for name, reason in found.items() if isinstance(reason, str)}
+        cases += [case for case in forecasts.values() if isinstance(case, Case)]
+        listing.skipped |= {name: reason for name, reason in forecasts.items() if isinstance(reason, str)}
     if not cases:
         listing.skipped |= dict.fromkeys(with_one_visit, "the patient (group_id) has only one visit")
-    if outlook and all(case.targets for case in cases):
-        listing.inform(_NO_HORIZON)
+    if forecast_times and all(case.targets for case in cases):
+        listing.inform(_NO_HORIZON_NOTE)
     if cases and with_one_visit:
         count = len(with_one_visit)
         listing.inform(f"there is no later visit to forecast for {count} of the series: {few(with_one_visit)}")
     return cases
 
 
-def _look_back(series: str, examinations: Sequence[Sequence[Visit]], number: str) -> dict[str, Case | str]:
+def _list_past_forecasts(series: str, examinations: Sequence[Sequence[Visit]], target: str) -> dict[str, Case | str]:
     """Return by id the case of each examination but the first, or the reason why it has none."""
-    found: dict[str, Case | str] = {}
+    forecasts: dict[str, Case | str] = {}
     past = list(examinations[0])
     for visits in examinations[1:]:
         name = f"{series}/visit-{len(past) + 1}"
         if (measured := next((visit.value for visit in visits if visit.value is not None), None)) is None:
-            found[name] = f"the visit has no {number} to forecast"
+            forecasts[name] = f"the visit has no {target} to forecast"
         elif all(visit.value is None for visit in past):
-            found[name] = f"no {number} is known for any earlier visit"
+            forecasts[name] = f"no {target} is known for any earlier visit"
         else:
-            found[name] = _history(name, past, visits[0].time_s, measured, number)
+            forecasts[name] = _make_history_case(name, past, visits[0].time_s, measured, target)
         past += visits
-    return found
+    return forecasts
 
 
-def _look_ahead(
+def _list_future_forecasts(
     series: str,
     examinations: Sequence[Sequence[Visit]],
-    number: str,
+    target: str,
     planned_s: Sequence[float],
     horizon: tuple[float, bool] | None,
 ) -> dict[str, Case | str]:
-    """Likewise for the planned times, the horizon, and the examinations since the last measurement."""
-    visits = [visit for each in examinations for visit in each]
+    """Return by id a case, or the reason for none, for each time after the last measurement.
+
+    These times are the planned visits, the horizon, and later examinations without a measurement.
+    """
+    visits = [visit for examination in examinations for visit in examination]
     last_s = max((visit.time_s for visit in visits if visit.value is not None), default=None)
     if last_s is None:
-        return {series: f"no {number} is known for any visit"}
-    times_s = [*planned_s, *(each[0].time_s for each in examinations if each[0].time_s > last_s)]
+        return {series: f"no {target} is known for any visit"}
+    times_s = [*planned_s, *(examination[0].time_s for examination in examinations if examination[0].time_s > last_s)]
     if horizon:
         horizon_s, is_date = horizon
         times_s.append(horizon_s if is_date else last_s + horizon_s)
-    found: dict[str, Case | str] = {}
+    forecasts: dict[str, Case | str] = {}
     if times_s and (times_s[-1] if horizon else max(times_s)) <= last_s:
-        found[series] = f"a planned visit or dataset.horizon is not after the last {number}: name a later date"
-    for time_s in sorted(each for each in times_s if each > last_s):  # earlier ones are missed appointments
+        forecasts[series] = f"a planned visit or dataset.horizon is not after the last {target}: name a later date"
+    for time_s in sorted(
+        candidate_s for candidate_s in times_s if candidate_s > last_s
+    ):  # earlier ones are missed appointments
         name = f"{series}/in-{(time_s - last_s) / DAY_S:g}-days"
-        found[name] = _history(name, [visit for visit in visits if visit.time_s < time_s], time_s, None, number)
-    return found
+        forecasts[name] = _make_history_case(
+            name, [visit for visit in visits if visit.time_s < time_s], time_s, None, target
+        )
+    return forecasts
 
 
-def _check_gaps(timed: _Timed, column: TableColumn) -> None:
-    """Refuse visits that are decades apart: one is a placeholder such as 1900-01-01, or in another form or century."""
+def _check_gaps(timed: _TimedClips, column: TableColumn) -> None:
+    """Reject visits that are decades apart: one is a placeholder such as 1900-01-01, or in another format."""
     for (before, first, _), (after, second, _) in itertools.pairwise(timed):
         if after - before > _LONG_GAP_S:
             text = (
@@ -189,29 +198,33 @@ def _check_gaps(timed: _Timed, column: TableColumn) -> None:
             column.note(text)
 
 
-def _values(timed: _Timed, number: str) -> set[float]:
+def _collect_values(timed: _TimedClips, target: str) -> set[float]:
     """Return the numbers measured in these clips."""
-    return {value for *_, clip in timed if isinstance(value := clip.targets.get(number), float)}
+    return {value for *_, clip in timed if isinstance(value := clip.targets.get(target), float)}
 
 
-def _starts(timed: _Timed) -> dict[float, float]:
+def _find_examination_starts(timed: _TimedClips) -> dict[float, float]:
     """Return when the examination of each time began: one lasts twelve hours, or a whole day if only that is given."""
-    found, start, end = {}, -math.inf, -math.inf
+    starts = {}
+    start = -math.inf
+    end = -math.inf
     for time_s, *_ in timed:
         if time_s >= end:
-            start, end = time_s, time_s + (_SAME_VISIT_S if time_s % DAY_S else DAY_S)
-        found[time_s] = start
-    return found
+            has_time_of_day = time_s % DAY_S != 0
+            start = time_s
+            end = time_s + (_SAME_VISIT_S if has_time_of_day else DAY_S)
+        starts[time_s] = start
+    return starts
 
 
-def _is_hourly(patients: Mapping[str, _Timed], number: str, column: TableColumn) -> bool:
-    """Whether the number changes within hours for any patient, as in intensive care; a note says so."""
+def _is_hourly(patients: Mapping[str, _TimedClips], target: str, column: TableColumn) -> bool:
+    """Return whether the measurement changes within hours for any patient, as in intensive care, and warn if so."""
     for timed in patients.values():
-        starts = _starts(timed)
-        for first, second in itertools.pairwise(each for each in timed if _values([each], number)):
-            if starts[second[0]] <= first[0] < second[0] and len(_values([first, second], number)) > 1:
+        starts = _find_examination_starts(timed)
+        for first, second in itertools.pairwise(entry for entry in timed if _collect_values([entry], target)):
+            if starts[second[0]] <= first[0] < second[0] and len(_collect_values([first, second], target)) > 1:
                 column.note(
-                    f"{rows_named((first[1], second[1]))} are only hours apart but differ in {number}, so each time of "
+                    f"{rows_named((first[1], second[1]))} are only hours apart but differ in {target}, so each time of "
                     "day counts as a visit. If such clips are of one examination, its number would be forecast from "
                     "itself: give them one date and one number"
                 )
@@ -219,46 +232,49 @@ def _is_hourly(patients: Mapping[str, _Timed], number: str, column: TableColumn)
     return False
 
 
-def _examinations(timed: _Timed, number: str, hourly: bool, column: TableColumn) -> list[list[Visit]]:
-    """Return a `Visit` for each of a patient's times; unless ``hourly``, those of one examination belong together.
+def _group_examinations(timed: _TimedClips, target: str, is_hourly: bool, column: TableColumn) -> list[list[Visit]]:
+    """Return a `Visit` for each of a patient's times, grouped by examination. With ``is_hourly``, each is its own.
 
-    Clips that carry their own time of day would otherwise forecast a number from the examination that measured it.
+    Without grouping, a measurement could be forecast from an earlier clip of the very examination that measured it.
     """
-    found: list[list[Visit]] = []
-    starts = _starts(timed)
-    for _, together in itertools.groupby(timed, key=lambda each: each[0]):
-        visit = _visit(list(together), number, column)
-        if hourly or starts[visit.time_s] == visit.time_s:
-            found.append([visit])
+    examinations: list[list[Visit]] = []
+    starts = _find_examination_starts(timed)
+    for _, simultaneous in itertools.groupby(timed, key=lambda entry: entry[0]):
+        visit = _make_visit(list(simultaneous), target, column)
+        if is_hourly or starts[visit.time_s] == visit.time_s:
+            examinations.append([visit])
             continue
         column.note(
-            f"a patient's clips that are only hours apart are taken for one visit, whose {number} is forecast "
+            f"a patient's clips that are only hours apart are taken for one visit, whose {target} is forecast "
             "only from earlier visits"
         )
-        repeated = any(each.value is not None for each in found[-1])
-        found[-1].append(replace(visit, value=None) if repeated else visit)
-    return found
+        is_measured = any(earlier.value is not None for earlier in examinations[-1])
+        examinations[-1].append(replace(visit, value=None) if is_measured else visit)
+    return examinations
 
 
-def _visit(timed: _Timed, number: str, column: TableColumn) -> Visit:
-    """Return the clips of one visit as such."""
-    values = _values(timed, number)
+def _make_visit(timed: _TimedClips, target: str, column: TableColumn) -> Visit:
+    """Return the `Visit` of clips with the same time. Raises `DataError` if their measurements differ."""
+    values = _collect_values(timed, target)
     if len(values) > 1:
         raise DataError(
             f"{column.table}, {rows_named(row for _, row, _ in timed)}: the clips of one patient and visit_time differ "
-            f"in {number}: {' and '.join(f'{value:g}' for value in sorted(values))}. A visit has one. "
+            f"in {target}: {' and '.join(f'{value:g}' for value in sorted(values))}. A visit has one. "
             "If they show two eyes or lesions, name the column that says which with dataset.series_column."
         )
     return Visit(timed[0][0], tuple(clip for *_, clip in timed), values.pop() if values else None)
 
 
-def _history(name: str, past: Sequence[Visit], next_s: float, next_value: float | None, number: str) -> Case:
+def _make_history_case(name: str, past: Sequence[Visit], next_s: float, next_value: float | None, target: str) -> Case:
     """Return the visits so far as one case, whose target is the number at the next visit."""
     clips = [clip for visit in past for clip in visit.clips]
-    last, start, foreseen = clips[-1], past[0].time_s, next_output(number).name
-    known = tuple((visit.time_s - start, visit.value) for visit in past if visit.value is not None)
-    timing = _timing(past, lambda clip: (clip.fps, clip.times_s))
-    stated, views = _timing(past, lambda clip: clip.stated_timing), {clip.view for clip in clips}
+    last = clips[-1]
+    start = past[0].time_s
+    output_name = make_forecast_output(target).name
+    measurements = tuple((visit.time_s - start, visit.value) for visit in past if visit.value is not None)
+    timing = _join_timing(past, lambda clip: (clip.fps, clip.times_s))
+    header_timing = _join_timing(past, lambda clip: clip.stated_timing)
+    views = {clip.view for clip in clips}
     return Case(
         case_id=name,
         group_id=last.group_id,
@@ -270,22 +286,26 @@ def _history(name: str, past: Sequence[Visit], next_s: float, next_value: float 
         view=last.view if len(views) == 1 else "",
         pixel_aspect=clips[0].pixel_aspect,  # all are resized to the first
         visit_time=f"{next_s - start:.0f}",
-        targets={} if next_value is None else {foreseen: next_value},
+        targets={} if next_value is None else {output_name: next_value},
         times_s=timing[1],
-        header_timing=None if stated == timing else stated,
-        history={foreseen: known},
+        header_timing=None if header_timing == timing else header_timing,
+        history={output_name: measurements},
         metadata={"visits": str(len(past)), **last.metadata},
         notes=tuple(dict.fromkeys(note for clip in clips for note in clip.notes)),
     )
 
 
-def _timing(past: Sequence[Visit], of_clip: Callable[[Case], _Timing]) -> _Timing:
-    """Return the rate that all clips share, and the time of each frame; that of its visit if nothing else is known."""
-    rates, found = set(), []
+def _join_timing(past: Sequence[Visit], get_timing: Callable[[Case], _Timing]) -> _Timing:
+    """Return the frame rate if all clips share one, and the time of each frame in seconds since the first visit.
+
+    The frames of a clip without any timing all get the time of its visit.
+    """
+    rates = set()
+    frame_times = []
     for visit in past:
         start_s = visit.time_s - past[0].time_s
         for clip in visit.clips:
-            fps, times_s = of_clip(clip)
+            fps, times_s = get_timing(clip)
             if times_s:
                 times = np.asarray(times_s, np.float64) - times_s[0]
                 step = float(times[-1]) / max(1, clip.frames - 1)
@@ -293,6 +313,6 @@ def _timing(past: Sequence[Visit], of_clip: Callable[[Case], _Timing]) -> _Timin
                 step = 1 / fps if fps else 0.0
                 times = step * np.arange(clip.frames, dtype=np.float64)
             rates.add(fps)
-            found += (start_s + times).tolist()
+            frame_times += (start_s + times).tolist()
             start_s += float(times[-1]) + step
-    return rates.pop() if len(rates) == 1 else None, tuple(found)
+    return rates.pop() if len(rates) == 1 else None, tuple(frame_times)

@@ -1,1 +1,1 @@
-"""The masks of any layout: which frame each belongs to, and what its values mean. Start with ``matching.py``."""
+"""Masks in any layout: which frame each belongs to, and which class each value means. Start with ``matching.py``."""

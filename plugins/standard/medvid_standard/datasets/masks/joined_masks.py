@@ -1,4 +1,4 @@
-"""Masks that are joined from any number of files for a frame: one for each lesion, or none for healthy tissue."""
+"""Masks that are the union of any number of files per frame: one per lesion, or none for healthy tissue."""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
@@ -17,68 +17,76 @@ from medvid_standard.datasets.name_words import split_words
 from medvid_standard.formats.placed_masks import Stack
 
 READER = f"{__name__}:read_mask_union"
-_JOINED = Remark(
+_UNION_NOTE = Remark(
     "note", "several mask files of one picture are joined: if they are versions of one outline, keep only one"
 )
 
 
 @dataclass(frozen=True)
 class Layers(Stack):
-    """For each file of a source, its frame and the class that its suffix names; 0 if its values give the classes."""
+    """The options of a union of masks: the frame and class index of each file.
+
+    The class comes from the suffix of the file's name. It is 0 if the file's pixel values give the classes instead.
+    """
 
     files: tuple[tuple[int, int], ...] = ()
 
 
 def join_masks(case: Case, masks: Sequence[Sequence[Path]], plan: MaskPlan, all_suffixes: Collection[str] = ()) -> Case:
-    """Return a case with the mask files of each of its pictures. Without any file, no frame shows any class.
+    """Return the case with masks from a list of files for each frame. Without any file, all masks are empty.
 
-    If the classes are named after suffixes, of these files or among ``all_suffixes`` of the data set, each file holds
-    its class, and files with other suffixes are left out.
+    If classes are named like the suffixes of these files, or like one of ``all_suffixes`` of the data set, each file
+    holds the class of its suffix, and files with other suffixes are ignored.
     """
-    video, new = case.streams["video"], NewData.get_current()
-    classes = (new.list_classes("segmentation") if new and plan.classes == ("foreground",) else ()) or plan.classes
-    numbers = {"_".join(split_words(name)): number for number, name in enumerate(classes[1:] or classes, 1)}
-    frames = {path: frame for frame, own in enumerate(masks) for path in own}
-    suffixes = {path: find_suffix(Path(video.paths[frame]), path) for path, frame in frames.items()}
-    are_named = not numbers.keys().isdisjoint({*suffixes.values(), *all_suffixes})
+    video = case.streams["video"]
+    new_data = NewData.get_current()
+    classes = plan.classes
+    if new_data and classes == ("foreground",):
+        classes = new_data.list_classes("segmentation") or classes
+    class_by_suffix = {"_".join(split_words(name)): number for number, name in enumerate(classes[1:] or classes, 1)}
+    frame_by_path = {path: frame for frame, frame_masks in enumerate(masks) for path in frame_masks}
+    suffixes = {path: find_suffix(Path(video.paths[frame]), path) for path, frame in frame_by_path.items()}
+    are_named = not class_by_suffix.keys().isdisjoint({*suffixes.values(), *all_suffixes})
     if are_named:
-        frames = {path: frame for path, frame in frames.items() if suffixes[path] in ("", *numbers)}
-        if unused := " and ".join(sorted(set(suffixes.values()) - {"", *numbers})):
+        frame_by_path = {
+            path: frame for path, frame in frame_by_path.items() if suffixes[path] in ("", *class_by_suffix)
+        }
+        if unused := " and ".join(sorted(set(suffixes.values()) - {"", *class_by_suffix})):
             case = replace(
                 case, notes=(*case.notes, Remark("note", f"the masks called {unused} are no class, and left out"))
             )
     elif len(kinds := sorted({suffix or "mask" for suffix in suffixes.values()})) > 1:
         note = f"the masks called {' and '.join(kinds)} are joined: name those that are classes in dataset.classes"
         case = replace(case, notes=(*case.notes, note))
-    if len({(frame, suffixes[path]) for path, frame in frames.items()}) < len(frames):
-        case = replace(case, notes=(*case.notes, _JOINED))
+    if len({(frame, suffixes[path]) for path, frame in frame_by_path.items()}) < len(frame_by_path):
+        case = replace(case, notes=(*case.notes, _UNION_NOTE))
     if not are_named and max(map(len, masks), default=0) == 1:
-        source = plan.source("frames", tuple(str(own[0]) if own else "" for own in masks))
+        source = plan.source("frames", tuple(str(frame_masks[0]) if frame_masks else "" for frame_masks in masks))
     else:
-        files = {str(path): (frame, numbers.get(suffixes[path], 0)) for path, frame in frames.items()}
+        files = {str(path): (frame, class_by_suffix.get(suffixes[path], 0)) for path, frame in frame_by_path.items()}
         layers = Layers(plan.source("frames", ()), image_size(video), files=tuple(files.values()))
         values = tuple(range(max(2, len(classes))))
         source = Source(reader=READER, paths=tuple(files), values=values, ignore=UNLABELLED, options=layers)
-    labelled = None if all(masks) else tuple(frame for frame, own in enumerate(masks) if own)
+    labelled = None if all(masks) else tuple(frame for frame, frame_masks in enumerate(masks) if frame_masks)
     return replace(case, streams={**case.streams, "mask": source}, labelled=labelled)
 
 
 def is_declared_healthy(case: Case) -> bool:
-    """Whether the user has said, without drawing, that no frame shows any class."""
+    """Return whether a case is declared healthy: it has no mask files, and all its masks count as empty."""
     return "mask" in case.streams and case.streams["mask"].reader == READER and not case.streams["mask"].paths
 
 
 def read_mask_union(source: Source, frames: Sequence[int]) -> Array:
-    """Return class indices, uint8 [T,H,W]. Where files overlap, the later class wins. DataError: see `read_masks`."""
+    """Return class indices, uint8 [T,H,W]. Where files overlap, the higher class wins. For errors, see `read_masks`."""
     layers: Layers = source.options
     masks = np.zeros((len(frames), *layers.size), np.uint8)
     if layers.files:
         masks[~np.isin(frames, [frame for frame, _ in layers.files])] = UNLABELLED
-    for path, (frame, number) in zip(source.paths, layers.files, strict=True):
-        for place in np.flatnonzero(np.equal(frames, frame)):
-            stored = replace(layers.stored, values=(), nonzero=True, ignore=-1) if number else layers.stored
+    for path, (frame, class_index) in zip(source.paths, layers.files, strict=True):
+        for position in np.flatnonzero(np.equal(frames, frame)):
+            stored = replace(layers.stored, values=(), nonzero=True, ignore=-1) if class_index else layers.stored
             layer = read_masks(replace(stored, paths=(path,)), [0], layers.size)[0]
-            masks[place] = np.maximum(masks[place], layer * (number or 1))
+            masks[position] = np.maximum(masks[position], layer * (class_index or 1))
     return masks
 
 

@@ -1,30 +1,36 @@
-"""Masks in one NIfTI or DICOM file for each frame, such as the stacks drawn at end diastole and end systole in MR."""
+"""Masks with one NIfTI or DICOM file per frame, such as the annotations of end diastole and end systole in MR."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from medvid_core.data.cases import Source
 from medvid_core.errors import DataError
-from medvid_standard.datasets.folders import called_frame, make_sparse_error
-from medvid_standard.datasets.masks.mask_places import OtherSliceError, Placed, images_of, on_stack, place
+from medvid_standard.datasets.folders import make_sparse_error, parse_frame_numbers
+from medvid_standard.datasets.masks.mask_places import (
+    MaskAlignment,
+    OtherSliceError,
+    align_nifti_mask,
+    align_with_stack,
+    images_of,
+)
 from medvid_standard.formats import dicom, nifti, series
 from medvid_standard.formats.planes import Turn, turn_between
 
 if TYPE_CHECKING:
     from medvid_standard.datasets.clips import Media
 
-_OTHER_TIMES = "the masks have other trigger times than the frames of their clip: they are paired in order"
+_TRIGGER_TIME_WARNING = "the masks have other trigger times than the frames of their clip: they are paired in order"
 
 
-def is_one_per_frame(masks: Media, frames: int = 0) -> bool:
-    """Whether NIfTI masks hold one time each: they are several, or one is named after its frame among so many."""
+def is_one_per_frame(masks: Media, num_frames: int = 0) -> bool:
+    """Return whether NIfTI masks hold one time point each: there are several, or one that is named after its frame."""
     if masks.reader != "nifti" or len(masks.paths) > 1:
         return masks.reader == "nifti"
     slices, times = nifti.layout(str(masks.paths[0])).shape[2:]
-    return bool(called_frame(masks.paths)) and times == 1 and frames not in (1, slices)
+    return bool(parse_frame_numbers(masks.paths)) and times == 1 and num_frames not in (1, slices)
 
 
-def place_volumes(paths: Sequence[str], video: Source, size: tuple[int, int]) -> Placed:
+def place_volumes(paths: Sequence[str], video: Source, size: tuple[int, int]) -> MaskAlignment:
     """Find the slice of a clip in NIfTI masks of one time each.
 
     Args:
@@ -35,60 +41,72 @@ def place_volumes(paths: Sequence[str], video: Source, size: tuple[int, int]) ->
     Raises:
         DataError: a mask holds several times or lies elsewhere, or the masks differ in their geometry.
     """
-    found: dict[Placed, str] = {}
+    path_by_placement: dict[MaskAlignment, str] = {}
     for path, image in zip(paths, images_of(video, len(paths)), strict=True):
-        if path and (times := nifti.layout(path).shape[3]) > 1:
+        if not path:
+            continue
+        times = nifti.layout(path).shape[3]
+        if times > 1:
             raise DataError(f"The mask {path} holds {times} times. Give one file for all frames, or one for each.")
-        if path:
-            found.setdefault(on_stack(path, video, 1) or place(path, [image._replace(number=1, frames=1)], size), path)
-    if len(found) > 1:
-        one, other, *_ = found.values()
-        raise DataError(f"The masks {one} and {other} differ in extent or orientation. Save both in the clip's.")
-    (placed,) = found
-    return placed._replace(places=placed.places * len(paths))
+        placement = align_with_stack(path, video, 1) or align_nifti_mask(
+            path, [image._replace(number=1, frames=1)], size
+        )
+        path_by_placement.setdefault(placement, path)
+    if len(path_by_placement) > 1:
+        first, second, *_ = path_by_placement.values()
+        raise DataError(f"The masks {first} and {second} differ in extent or orientation. Save both in the clip's.")
+    (placement,) = path_by_placement
+    return placement._replace(places=placement.places * len(paths))
 
 
 def pair_dicom(
-    masks: Media, video: Source, frames: int, size: tuple[int, int], *, sparse: bool
-) -> tuple[tuple[str, ...], Placed]:
+    masks: Media, video: Source, num_frames: int, size: tuple[int, int], *, sparse: bool
+) -> tuple[tuple[str, ...], MaskAlignment]:
     """Pair masks that are ordinary DICOM images with the frames of a clip: by trigger time, or else in order.
 
     Returns:
-        The file of each frame's mask, empty for a frame without one; and how the masks lie on the frames.
+        The file of each frame's mask, empty for a frame without one; and the alignment of the masks with the frames.
 
     Raises:
         DataError: they lie elsewhere, or it is unknown which frames they belong to.
     """
-    notes, drawn = masks.notes, series.frames_of(masks.source())
-    masks.measure()
-    timed = series.frames_of(video) if video.reader in series.DICOM_READERS else ()
-    times = {frame.trigger_ms: number for number, frame in enumerate(timed) if frame.trigger_ms is not None}
-    chosen = {times[mask.trigger_ms]: mask for mask in drawn if mask.trigger_ms in times}
-    turn = _turn(masks, video, frames, size)
-    if len(times) < frames or len(chosen) < len(drawn):
-        if len(drawn) != frames:
+    notes = masks.notes
+    mask_frames = series.frames_of(masks.source())
+    masks.measure()  # raises if the masks are unreadable
+    video_frames = series.frames_of(video) if video.reader in series.DICOM_READERS else ()
+    frame_by_time = {
+        frame.trigger_ms: number for number, frame in enumerate(video_frames) if frame.trigger_ms is not None
+    }
+    mask_by_frame = {frame_by_time[mask.trigger_ms]: mask for mask in mask_frames if mask.trigger_ms in frame_by_time}
+    turn = _find_orientation(masks, video, num_frames, size)
+    if len(frame_by_time) < num_frames or len(mask_by_frame) < len(mask_frames):
+        if len(mask_frames) != num_frames:
             raise DataError(
-                f"{masks}: {len(drawn)} masks do not match the {frames} frames of their clip. Give one mask per frame, "
-                "or give each the TriggerTime of its frame."
+                f"{masks}: {len(mask_frames)} masks do not match the {num_frames} frames of their clip. Give one mask "
+                "per frame, or give each the TriggerTime of its frame."
             )
-        notes += (_OTHER_TIMES,) if len(times) == frames and any(mask.trigger_ms for mask in drawn) else ()
-        chosen = dict(enumerate(drawn))
-    if len(chosen) < frames and not sparse:
-        raise make_sparse_error(f"{masks}: {frames - len(chosen)} of {frames} frames have no mask. Add the masks")
-    paths = tuple(chosen[frame].path if frame in chosen else "" for frame in range(frames))
-    places = tuple((0, chosen[frame].stored if frame in chosen else 0) for frame in range(frames))
-    return paths, Placed(places, turn=turn, notes=notes)
+        if len(frame_by_time) == num_frames and any(mask.trigger_ms for mask in mask_frames):
+            notes += (_TRIGGER_TIME_WARNING,)
+        mask_by_frame = dict(enumerate(mask_frames))
+    if len(mask_by_frame) < num_frames and not sparse:
+        raise make_sparse_error(
+            f"{masks}: {num_frames - len(mask_by_frame)} of {num_frames} frames have no mask. Add the masks"
+        )
+    paths = tuple(mask_by_frame[frame].path if frame in mask_by_frame else "" for frame in range(num_frames))
+    positions = tuple((0, mask_by_frame[frame].stored if frame in mask_by_frame else 0) for frame in range(num_frames))
+    return paths, MaskAlignment(positions, turn=turn, notes=notes)
 
 
-def _turn(masks: Media, video: Source, frames: int, size: tuple[int, int]) -> Turn:
-    """Return what lays DICOM masks on their clip: by their planes, or pixel on pixel without them."""
-    plane, own = images_of(video, frames)[0].plane, images_of(masks.source(), len(masks.paths))[0].plane
-    if plane is None or own is None:
+def _find_orientation(masks: Media, video: Source, num_frames: int, size: tuple[int, int]) -> Turn:
+    """Return the flip or rotation that aligns DICOM masks with their clip; the identity without image planes."""
+    plane = images_of(video, num_frames)[0].plane
+    mask_plane = images_of(masks.source(), len(masks.paths))[0].plane
+    if plane is None or mask_plane is None:
         return Turn()
-    own_size = dicom.size(str(masks.paths[0]))
-    if not plane.holds(own, own_size):
+    mask_size = dicom.size(str(masks.paths[0]))
+    if not plane.holds(mask_plane, mask_size):
         raise OtherSliceError(f"The masks {masks} lie on another slice than their clip, by the headers of both.")
-    turn = turn_between(plane.steps_of(own)[:2], own_size, size)
+    turn = turn_between(plane.steps_of(mask_plane)[:2], mask_size, size)
     if turn is None:
         raise DataError(f"The masks {masks} do not lie where their clip does. Export them with the clip's geometry.")
     return turn

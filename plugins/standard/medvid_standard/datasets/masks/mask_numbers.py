@@ -1,4 +1,4 @@
-"""Which frame of a video a mask file belongs to, by the numbers in the names of all its masks."""
+"""Match mask files to the frames of a video by the numbers in their names."""
 
 import itertools
 import re
@@ -9,7 +9,7 @@ from pathlib import Path
 from medvid.media.formats import stem
 from medvid_core.errors import DataError, few
 from medvid_core.remarks import Note, Remark
-from medvid_standard.datasets.folders import called_frame, make_sparse_error
+from medvid_standard.datasets.folders import make_sparse_error, parse_frame_numbers
 
 COUNTED_FROM_0 = Remark(
     "guess",
@@ -17,29 +17,32 @@ COUNTED_FROM_0 = Remark(
     "dataset.mask_first_frame=0 or 1",
     code="counted_from_0",
 )
-_GAPS = Remark(
+_GAPS_WARNING = Remark(
     "guess",
     "there are as many masks as frames, but the numbers in their names have gaps: they are paired in order, which is "
     "wrong if a mask is missing and another is left over. Name each mask after the number of its frame",
 )
-_RENUMBERED = Remark(
+_RENUMBERED_WARNING = Remark(
     "guess",
     "the masks are numbered without a gap and end in the first half of their clip. If they are its first frames, set "
     "dataset.mask_first_frame=0 or 1; if only every Nth frame was drawn, name each mask after the number of its frame",
 )
-_UNNUMBERED = "the names of the masks hold no frame number: they are paired with the frames in the order of their names"
-_NUMBER, _DECIMAL = re.compile(r"[0-9]+"), re.compile(r"[0-9]+\.[0-9]+")
+_UNNUMBERED_WARNING = (
+    "the names of the masks hold no frame number: they are paired with the frames in the order of their names"
+)
+_NUMBER = re.compile(r"[0-9]+")
+_DECIMAL = re.compile(r"[0-9]+\.[0-9]+")
 _VIEW_OR_PATIENT = re.compile(
     r"(?<![a-z0-9])(?:a?[2-5]ch?(?![a-z0-9])|(?:patient|subject|case|pat|pt|sub|p)[-_ ]?[0-9]+)", re.IGNORECASE
 )
 
 
-def frame_numbers(masks: Sequence[Path], frames: int, clip: str) -> list[int] | None:
-    """Return the number in each name that counts frames; None if there is none, or it is unclear which.
+def infer_frame_numbers(masks: Sequence[Path], num_frames: int, clip: str) -> list[int] | None:
+    """Return the frame number in each mask's name; None if there is none, or it is unclear which number it is.
 
-    That is the number after the word frame, else the last one that differs in all names and can be a frame's, else the
-    first one that differs in all. Numbers in the name of the ``clip`` do not count if the names begin with it, nor
-    do those of a view or patient that all names share, as in ``patient3_2CH_ED``.
+    In order of preference, it is the number after the word "frame", the last number that differs in all names and is
+    small enough for a frame, or the first one that differs in all. Numbers are ignored if they belong to the name of
+    the ``clip`` at the start of all names, or to a view or patient that all share, as in ``patient3_2CH_ED``.
 
     Raises:
         DataError: two masks have the number of one frame.
@@ -54,28 +57,28 @@ def frame_numbers(masks: Sequence[Path], frames: int, clip: str) -> list[int] | 
     if len({tuple(_VIEW_OR_PATIENT.findall(name)) for name in names}) == 1:
         names = [_VIEW_OR_PATIENT.sub("", name) for name in names]
     rows = [[int(digits) for digits in _NUMBER.findall(name)] for name in names]
-    shared = min(map(len, rows))
-    columns = [[row[place] for row in rows] for place in (*range(shared), *range(-shared, 0))]
+    min_length = min(map(len, rows))
+    columns = [[row[position] for row in rows] for position in (*range(min_length), *range(-min_length, 0))]
     varied = [column for column in columns if len(set(column)) > 1]
     distinct = [column for column in columns if len(set(column)) == len(masks)]
-    called = called_frame(masks)
-    if called and (len(set(called)) > 1 or not distinct or len(masks) < frames):
-        numbers = called
+    explicit_numbers = parse_frame_numbers(masks)
+    if explicit_numbers and (len(set(explicit_numbers)) > 1 or not distinct or len(masks) < num_frames):
+        numbers = explicit_numbers
     elif distinct:
-        fitting = [column for column in distinct if max(column) <= frames]
-        if len(masks) < frames and len({tuple(column) for column in fitting}) > 1:
+        fitting = [column for column in distinct if max(column) <= num_frames]
+        if len(masks) < num_frames and len({tuple(column) for column in fitting}) > 1:
             return None
         numbers = fitting[-1] if fitting else distinct[0]
-    elif not columns or (len(masks) == frames and _is_counter(varied, rows)):
+    elif not columns or (len(masks) == num_frames and _is_counter(varied, rows)):
         return None
     else:
         numbers = (varied or columns)[0]
     number, count = Counter(numbers).most_common(1)[0]
     if count > 1:
-        twins = [path.name for path, each in zip(masks, numbers, strict=True) if each == number]
+        duplicates = [path.name for path, mask_number in zip(masks, numbers, strict=True) if mask_number == number]
         raise DataError(
-            f"{masks[0].parent}: the frame numbers of the masks repeat: {few(twins, 3)} all belong to frame {number}. "
-            "Merge the masks of each frame into one file, with one value for each class."
+            f"{masks[0].parent}: the frame numbers of the masks repeat: {few(duplicates, 3)} all belong to frame "
+            f"{number}. Merge the masks of each frame into one file, with one value for each class."
         )
     return numbers
 
@@ -88,24 +91,29 @@ def _is_counter(varied: Sequence[Sequence[int]], rows: Sequence[Sequence[int]]) 
     return max(first) - min(first) + 1 == len(first) <= len(rows) / 2
 
 
-def first_frame(numbers: Sequence[int], frames: int) -> int | None:
-    """Return 0 or 1 if only counting from there fits the numbers of some masks; else None."""
-    return 0 if min(numbers) == 0 else 1 if max(numbers) == frames else None
+def first_frame(numbers: Sequence[int], num_frames: int) -> int | None:
+    """Return whether frame numbers start at 0 or at 1, if only one of these fits; else None."""
+    if min(numbers) == 0:
+        return 0
+    if max(numbers) == num_frames:
+        return 1
+    return None
 
 
-def may_be_renumbered(numbers: Collection[int], frames: int) -> bool:
-    """Whether numbers look like those of every Nth frame, counted anew: without a gap, and ending in the first half."""
-    return min(numbers) <= 1 and 2 < len(numbers) == max(numbers) - min(numbers) + 1 <= (frames + 1) // 2
+def may_be_renumbered(numbers: Collection[int], num_frames: int) -> bool:
+    """Return whether masks of every Nth frame seem to be renumbered: without gaps, and ending in the first half."""
+    are_consecutive = len(numbers) == max(numbers) - min(numbers) + 1
+    return min(numbers) <= 1 and are_consecutive and 2 < len(numbers) <= (num_frames + 1) // 2
 
 
-def by_number(
-    masks: Sequence[Path], frames: int, video: Path, *, sparse: bool, first: int
+def pair_by_frame_number(
+    masks: Sequence[Path], num_frames: int, video: Path, *, sparse: bool, first: int
 ) -> tuple[tuple[str, ...], tuple[Note, ...]]:
     """Pair mask files with the frames of a video.
 
     Args:
         masks: the files, in natural order.
-        frames: the number of frames.
+        num_frames: the number of frames.
         video: its file or folder.
         sparse: whether a frame may lack a mask.
         first: the number of the first frame in the names; -1 if unknown.
@@ -116,37 +124,42 @@ def by_number(
     Raises:
         DataError: two masks belong to one frame, one to none, or a frame lacks one although ``sparse`` is off.
     """
-    numbers = frame_numbers(masks, frames, stem(video))
-    where = f"{masks[0] if len(masks) == 1 else masks[0].parent}: {len(masks)} masks do not match the {frames} frames"
-    if len(masks) == frames and (first < 0 or numbers is None or frames == 1):
-        return _in_order(masks, numbers)
-    if len(masks) > frames or numbers is None or (len(masks) < frames and not sparse):
-        fault = f"{where} of {video}. Give one mask per frame, named by the number of its frame, as in frame_12.png"
-        raise make_sparse_error(fault) if len(masks) < frames and not sparse else DataError(f"{fault}.")
-    known = first if first >= 0 else first_frame(numbers, frames)
-    start = known or 0
-    if stray := [path.name for path, number in zip(masks, numbers, strict=True) if not 0 <= number - start < frames]:
+    numbers = infer_frame_numbers(masks, num_frames, stem(video))
+    mismatch = (
+        f"{masks[0] if len(masks) == 1 else masks[0].parent}: {len(masks)} masks do not match the {num_frames} frames"
+    )
+    if len(masks) == num_frames and (first < 0 or numbers is None or num_frames == 1):
+        return _pair_in_order(masks, numbers)
+    if len(masks) > num_frames or numbers is None or (len(masks) < num_frames and not sparse):
+        fault = f"{mismatch} of {video}. Give one mask per frame, named by the number of its frame, as in frame_12.png"
+        raise make_sparse_error(fault) if len(masks) < num_frames and not sparse else DataError(f"{fault}.")
+    known_first = first if first >= 0 else first_frame(numbers, num_frames)
+    start = known_first or 0
+    if out_of_range := [
+        path.name for path, number in zip(masks, numbers, strict=True) if not 0 <= number - start < num_frames
+    ]:
         raise DataError(
-            f"{where} of {video}, numbered {start} to {start + frames - 1}: there is no frame for {few(stray, 3)}. "
-            "Name each mask after the number of its frame in this video."
+            f"{mismatch} of {video}, numbered {start} to {start + num_frames - 1}: there is no frame for "
+            f"{few(out_of_range, 3)}. Name each mask after the number of its frame in this video."
         )
     paths = {number - start: str(path) for path, number in zip(masks, numbers, strict=True)}
-    notes: tuple[Note, ...] = (COUNTED_FROM_0,) if known is None else ()
-    if first < 0 and may_be_renumbered(numbers, frames):
-        notes += (_RENUMBERED,)
-    return tuple(paths.get(frame, "") for frame in range(frames)), notes
+    notes: tuple[Note, ...] = (COUNTED_FROM_0,) if known_first is None else ()
+    if first < 0 and may_be_renumbered(numbers, num_frames):
+        notes += (_RENUMBERED_WARNING,)
+    return tuple(paths.get(frame, "") for frame in range(num_frames)), notes
 
 
-def _in_order(masks: Sequence[Path], numbers: Sequence[int] | None) -> tuple[tuple[str, ...], tuple[Note, ...]]:
-    """Pair as many masks as there are frames."""
+def _pair_in_order(masks: Sequence[Path], numbers: Sequence[int] | None) -> tuple[tuple[str, ...], tuple[Note, ...]]:
+    """Pair masks with equally many frames, in the order of their numbers, their timestamps or else their names."""
     if len(masks) == 1:
         return (str(masks[0]),), ()
     if numbers is None:
-        times = [_DECIMAL.findall(path.stem) for path in masks]
-        if all(times) and len({each[-1] for each in times}) == len(masks):
-            return tuple(str(path) for _, path in sorted(zip((float(t[-1]) for t in times), masks, strict=True))), ()
-        return tuple(map(str, masks)), (_UNNUMBERED,)
+        decimals = [_DECIMAL.findall(path.stem) for path in masks]
+        if all(decimals) and len({matches[-1] for matches in decimals}) == len(masks):
+            times = [float(matches[-1]) for matches in decimals]
+            return tuple(str(path) for _, path in sorted(zip(times, masks, strict=True))), ()
+        return tuple(map(str, masks)), (_UNNUMBERED_WARNING,)
     ordered = sorted(zip(numbers, masks, strict=True))
     steps = {later[0] - earlier[0] for earlier, later in itertools.pairwise(ordered)}
     has_gaps = max(steps) >= 2 * min(steps)  # times in ms rise in nearly equal steps
-    return tuple(str(path) for _, path in ordered), (_GAPS,) if has_gaps else ()
+    return tuple(str(path) for _, path in ordered), (_GAPS_WARNING,) if has_gaps else ()

@@ -1,4 +1,4 @@
-"""Lay a NIfTI mask on the frames of a clip by where both lie in the patient."""
+"""Align a NIfTI mask with the frames of a clip, by their positions in patient coordinates."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -21,7 +21,7 @@ ONE_PHASE = (
     "For NIfTI masks of one phase each, name each file after its frame, as in frame12_gt.nii.gz, give their folder or "
     "a pattern such as frame*_gt.nii.gz, and set dataset.mask_sparse=true."
 )
-_MIRRORED = Remark(
+_MIRRORED_WARNING = Remark(
     "guess",
     "the clip gives no position in the patient, and the affine of its NIfTI mask is mirrored or turned, as after "
     "dcm2niix: the mask is used as it is stored, and may be upside down. Save it as the frames are shown, with the "
@@ -33,15 +33,15 @@ class OtherSliceError(DataError):
     """Masks lie on another slice than their clip."""
 
 
-class Image(NamedTuple):
-    """What the file of a frame says about it.
+class FrameGeometry(NamedTuple):
+    """The identity and position of one frame, from the header of its file.
 
     Attributes:
         instance: pseudonym of its SOP instance; empty unless it is DICOM.
         number: its number in the file, from 1.
         frames: the number of frames in the file.
         space: pseudonym of its frame of reference; empty if unknown.
-        plane: where it lies; None if unknown.
+        plane: its image plane in patient coordinates; None if unknown.
     """
 
     instance: str
@@ -51,8 +51,15 @@ class Image(NamedTuple):
     plane: Plane | None
 
 
-class Placed(NamedTuple):
-    """How a volume lies on a clip, see `medvid_standard.formats.placed_masks.Stack`, and what was assumed."""
+class MaskAlignment(NamedTuple):
+    """The alignment of a mask volume with a clip, see `medvid_standard.formats.placed_masks.Stack`.
+
+    Attributes:
+        places: the (slice, time) indices in the volume for each frame.
+        across: the axis of the volume that is perpendicular to the frames.
+        turn: the flip or rotation from a slice to a frame.
+        notes: warnings about what was assumed.
+    """
 
     places: tuple[tuple[int, int], ...]
     across: int = 2
@@ -60,8 +67,8 @@ class Placed(NamedTuple):
     notes: tuple[Note, ...] = ()
 
 
-def images_of(video: Source, frames: int) -> list[Image]:
-    """Return what the files say about each frame of a clip: in DICOM its identity and plane, in NIfTI its plane.
+def images_of(video: Source, num_frames: int) -> list[FrameGeometry]:
+    """Return the geometry of each frame of a clip: its identity and plane for DICOM, its plane for NIfTI.
 
     Raises:
         DataError: a file cannot be read.
@@ -69,7 +76,7 @@ def images_of(video: Source, frames: int) -> list[Image]:
     if video.reader in series.DICOM_READERS:
         counts = {path: len(dicom.stored_frames(path)) for path in set(video.paths)}
         return [
-            Image(
+            FrameGeometry(
                 frame.instance,
                 frame.stored + 1,
                 counts[frame.path],
@@ -79,24 +86,27 @@ def images_of(video: Source, frames: int) -> list[Image]:
             for frame in series.frames_of(video)
         ]
     plane = None
-    if video.reader in ("nifti", nifti.SLICE_READER) and not (found := nifti.layout(video.paths[0])).is_default:
-        across, down, deeper, origin = found.affines[0][:3].T
-        origin = origin + deeper * (video.options or (0,))[0]
-        plane = Plane(*(tuple(each.tolist()) for each in (origin, across, down)))
-    return [Image("", frame + 1, frames, "", plane) for frame in range(frames)]
+    layout = nifti.layout(video.paths[0]) if video.reader in ("nifti", nifti.SLICE_READER) else None
+    if layout is not None and not layout.is_default:
+        across, down, normal, origin = layout.affines[0][:3].T
+        slice_index = (video.options or (0,))[0]
+        origin = origin + normal * slice_index
+        plane = Plane(*(tuple(vector.tolist()) for vector in (origin, across, down)))
+    return [FrameGeometry("", frame + 1, num_frames, "", plane) for frame in range(num_frames)]
 
 
-def on_stack(path: str, video: Source, times: int) -> Placed | None:
-    """Lay a mask voxel on voxel if it has the axes of the NIfTI stack of a clip, and one of them gives no position."""
+def align_with_stack(path: str, video: Source, times: int) -> MaskAlignment | None:
+    """Align a mask voxel to voxel if it has the shape of the clip's NIfTI stack, and one of them has no position."""
     if video.reader != nifti.SLICE_READER:
         return None
-    mask, stack = nifti.layout(path), nifti.layout(video.paths[0])
+    mask = nifti.layout(path)
+    stack = nifti.layout(video.paths[0])
     if mask.shape != (*stack.shape[:3], times) or not (mask.is_default or stack.is_default):
         return None
-    return Placed(tuple((video.options[0], time) for time in range(times)))
+    return MaskAlignment(tuple((video.options[0], time) for time in range(times)))
 
 
-def place(path: str, images: Sequence[Image], size: tuple[int, int]) -> Placed:
+def align_nifti_mask(path: str, images: Sequence[FrameGeometry], size: tuple[int, int]) -> MaskAlignment:
     """Find the slice and the time of each frame in a NIfTI mask.
 
     Args:
@@ -108,29 +118,32 @@ def place(path: str, images: Sequence[Image], size: tuple[int, int]) -> Placed:
         DataError: the mask lies elsewhere, has another number of frames, or its header is ambiguous.
     """
     layout = nifti.layout(path)
-    found: list[Placed] = []
+    alignments: list[MaskAlignment] = []
     errors: list[DataError] = []
-    for affine in layout.affines if all(image.plane for image in images) else ():
+    affines = layout.affines if all(image.plane for image in images) else ()
+    for affine in affines:
         try:
-            found.append(_by_position(path, affine, layout.shape, images, size))
+            alignments.append(_align_by_position(path, affine, layout.shape, images, size))
         except DataError as error:
             errors.append(error)
-    if len(set(found)) > 1:
+    if len(set(alignments)) > 1:
         raise DataError(
             f"The orientation of the mask {path} is ambiguous: its qform and sform contradict each other, and programs "
             "differ in which they follow. Save it with one affine in both forms."
         )
-    if found and layout.is_default and found[0].turn != Turn():  # a header that nobody filled in fits by chance
-        found = []
-    if found:
-        return found[0]
+    if alignments and layout.is_default and alignments[0].turn != Turn():  # a default header only fits by chance
+        alignments = []
+    if alignments:
+        return alignments[0]
     if errors and not layout.is_default:
         raise errors[0]
-    return _as_stored(path, layout, images, size)
+    return _align_as_stored(path, layout, images, size)
 
 
-def _as_stored(path: str, layout: nifti.Layout, images: Sequence[Image], size: tuple[int, int]) -> Placed:
-    """Take a mask pixel on pixel."""
+def _align_as_stored(
+    path: str, layout: nifti.Layout, images: Sequence[FrameGeometry], size: tuple[int, int]
+) -> MaskAlignment:
+    """Align a mask with the frames pixel to pixel, without using positions."""
     slices, times = layout.shape[2:]
     if layout.shape[:3] in ((len(images), *size), (len(images), *size[::-1])) and slices != len(images) and times == 1:
         raise DataError(
@@ -142,15 +155,15 @@ def _as_stored(path: str, layout: nifti.Layout, images: Sequence[Image], size: t
             f"The mask {path} holds {slices} slices, and it or its clip gives no position in the patient that would "
             "choose one. Save the mask of each slice as a file of axes (x, y, time)."
         )
-    numbers = _times(path, slices * times, images)
+    indices = _match_time_points(path, slices * times, images)
     axes = layout.affines[0][:2, :2] if layout.affines else np.eye(2)
-    upright = axes[0, 0] * axes[1, 1] > abs(axes[0, 1] * axes[1, 0])
-    places = tuple((0, number) if times > 1 else (number, 0) for number in numbers)
-    return Placed(places, notes=(PIXEL_ON_PIXEL if upright else _MIRRORED,))
+    is_upright = axes[0, 0] * axes[1, 1] > abs(axes[0, 1] * axes[1, 0])
+    positions = tuple((0, number) if times > 1 else (number, 0) for number in indices)
+    return MaskAlignment(positions, notes=(PIXEL_ON_PIXEL if is_upright else _MIRRORED_WARNING,))
 
 
-def _times(path: str, count: int, images: Sequence[Image]) -> list[int]:
-    """Return which of so many masks each frame has: they follow the clip, or all frames of the file that holds it."""
+def _match_time_points(path: str, count: int, images: Sequence[FrameGeometry]) -> list[int]:
+    """Return the mask index of each frame. There is one mask per frame of the clip, or per frame of its whole file."""
     if count == len(images):
         return list(range(count))
     if count == images[0].frames and len({image.instance for image in images}) == 1:
@@ -163,50 +176,63 @@ def _times(path: str, count: int, images: Sequence[Image]) -> list[int]:
     )
 
 
-def _by_position(
-    path: str, affine: Array, shape: Sequence[int], images: Sequence[Image], size: tuple[int, int]
-) -> Placed:
+def _align_by_position(
+    path: str, affine: Array, shape: Sequence[int], images: Sequence[FrameGeometry], size: tuple[int, int]
+) -> MaskAlignment:
+    """Align a mask by one of its affines: find the slice in each frame's plane, and then the time points."""
     planes = [image.plane for image in images if image.plane]
     steps = planes[0].to_pixels() @ affine  # from voxels to column, row, and mm from the plane
-    across = int(np.argmax(np.abs(steps[2, :3]) / np.linalg.norm(affine[:3, :3], axis=0)))
-    slices, times = shape[across], shape[3]
-    found = {plane: _slice(path, plane.to_pixels() @ affine, shape, across, size) for plane in dict.fromkeys(planes)}
-    if len(turns := {turn for _, turn in found.values()}) > 1:
-        raise _elsewhere(path)
-    chosen, turn = [found[plane][0] for plane in planes], turns.pop()
+    depth_axis = int(np.argmax(np.abs(steps[2, :3]) / np.linalg.norm(affine[:3, :3], axis=0)))
+    slices = shape[depth_axis]
+    times = shape[3]
+    slice_by_plane = {
+        plane: _find_slice(path, plane.to_pixels() @ affine, shape, depth_axis, size) for plane in dict.fromkeys(planes)
+    }
+    if len(turns := {turn for _, turn in slice_by_plane.values()}) > 1:
+        raise _make_misalignment_error(path)
+    slice_indices = [slice_by_plane[plane][0] for plane in planes]
+    turn = turns.pop()
     if times > 1:
-        numbers = _times(path, times, images)
-        return Placed(tuple(zip(chosen, numbers, strict=True)), across, turn)
-    if len(set(chosen)) == len(images):  # a sweep, or a single frame
-        return Placed(tuple((number, 0) for number in chosen), across, turn)
-    if len(set(chosen)) > 1 or chosen[0] not in (0, slices - 1):
+        time_indices = _match_time_points(path, times, images)
+        return MaskAlignment(tuple(zip(slice_indices, time_indices, strict=True)), depth_axis, turn)
+    if len(set(slice_indices)) == len(images):  # a sweep, or a single frame
+        return MaskAlignment(tuple((number, 0) for number in slice_indices), depth_axis, turn)
+    if len(set(slice_indices)) > 1 or slice_indices[0] not in (0, slices - 1):
         raise DataError(
             f"The mask {path} is a stack of {slices} slices at one time, and does not say which frame of the cine that "
             f"is. {ONE_PHASE}"
         )
-    numbers = _times(path, slices, images)
-    return Placed(tuple((abs(chosen[0] - number), 0) for number in numbers), across, turn)
+    time_indices = _match_time_points(path, slices, images)
+    return MaskAlignment(tuple((abs(slice_indices[0] - number), 0) for number in time_indices), depth_axis, turn)
 
 
-def _slice(path: str, steps: Array, shape: Sequence[int], across: int, size: tuple[int, int]) -> tuple[int, Turn]:
-    """Return the slice of a volume that lies in a plane, and what lays it on the frame there."""
-    x, y = (axis for axis in range(3) if axis != across)
-    own, apart = (shape[y], shape[x]), float(steps[2, across])
-    middle = steps[2, 3] + steps[2, x] * (shape[x] - 1) / 2 + steps[2, y] * (shape[y] - 1) / 2
-    number = min(max(round(-middle / apart), 0), shape[across] - 1)
-    flat = np.column_stack([steps[:3, x], steps[:3, y], steps[:3, 3] + number * steps[:3, across]])
-    turn, near = turn_between(flat[:2], own, size), max(NEAR, abs(apart) / 4)
-    if (away := abs(middle + number * apart)) > near and distance(flat[2], own) < away + near:
+def _find_slice(
+    path: str, steps: Array, shape: Sequence[int], depth_axis: int, size: tuple[int, int]
+) -> tuple[int, Turn]:
+    """Return the index of a volume's slice in an image plane, and the flip or rotation onto the frame there.
+
+    ``steps`` is the affine from voxel indices to (column, row, mm from the plane).
+    """
+    x, y = (axis for axis in range(3) if axis != depth_axis)
+    slice_size = (shape[y], shape[x])
+    slice_spacing = float(steps[2, depth_axis])
+    centre_depth = steps[2, 3] + steps[2, x] * (shape[x] - 1) / 2 + steps[2, y] * (shape[y] - 1) / 2
+    slice_index = min(max(round(-centre_depth / slice_spacing), 0), shape[depth_axis] - 1)
+    slice_affine = np.column_stack([steps[:3, x], steps[:3, y], steps[:3, 3] + slice_index * steps[:3, depth_axis]])
+    turn = turn_between(slice_affine[:2], slice_size, size)
+    tolerance = max(NEAR, abs(slice_spacing) / 4)
+    distance_mm = abs(centre_depth + slice_index * slice_spacing)
+    if distance_mm > tolerance and distance(slice_affine[2], slice_size) < distance_mm + tolerance:
         raise OtherSliceError(
-            f"The mask {path} lies on another slice, {away:.3g} mm from its clip, by its affine and the position in "
-            "the clip's header. Pair it with the slice that it was drawn on."
+            f"The mask {path} lies on another slice, {distance_mm:.3g} mm from its clip, by its affine and the "
+            "position in the clip's header. Pair it with the slice that it was drawn on."
         )
-    if turn is None or distance(flat[2], own) > near:
-        raise _elsewhere(path)
-    return number, turn
+    if turn is None or distance(slice_affine[2], slice_size) > tolerance:
+        raise _make_misalignment_error(path)
+    return slice_index, turn
 
 
-def _elsewhere(path: str) -> DataError:
+def _make_misalignment_error(path: str) -> DataError:
     return DataError(
         f"The mask {path} does not lie where its clip does, by its affine and the position and orientation in the "
         "clip's header. If it was drawn pixel on pixel, with the first row at the top, save it with the identity as "

@@ -1,6 +1,7 @@
-"""DICOM Segmentations as masks: which frame each layer was drawn on, and which class each segment is.
+"""DICOM Segmentations as masks: match each layer to a frame of the clip, and each segment to a class.
 
-Errors name no file, as exports name files after patients: the caller names the row or the case.
+A *segment* is one labelled structure, and a *layer* is one frame of the Segmentation file. Errors name no file, as
+exports name files after patients: the caller names the row or the case.
 """
 
 import contextlib
@@ -17,33 +18,35 @@ from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.errors import DataError, few
 from medvid_core.remarks import Note, Remark
 from medvid_standard.datasets.masks.joined_masks import is_declared_healthy
-from medvid_standard.datasets.masks.mask_places import Image, OtherSliceError
+from medvid_standard.datasets.masks.mask_places import FrameGeometry, OtherSliceError
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
 from medvid_standard.formats import dicom_seg
 from medvid_standard.formats.dicom_seg import Layer, Segmentation
 from medvid_standard.formats.placed_masks import SEGMENTS, Part, Segments, class_areas
 from medvid_standard.formats.planes import Plane, Turn, turn_between
 
-_LEFT_OUT = (
+_UNREFERENCED_WARNING = (
     "frames that the DICOM Segmentation does not refer to are unlabelled: set dataset.mask_sparse=true if they were "
     "not drawn, or dataset.mask_empty=absent if they were left out because they are empty"
 )
-_IN_ORDER = "the DICOM Segmentation does not name the frames that it was drawn on: its own are taken in order"
-_UNCHECKED = (
+_IN_ORDER_WARNING = "the DICOM Segmentation does not name the frames that it was drawn on: its own are taken in order"
+_UNCHECKED_WARNING = (
     "the clip is not the DICOM file that its Segmentation refers to: it is taken to hold the same frames, in the same "
     "order and orientation"
 )
-_OVERLAP = "segments of the DICOM Segmentation overlap, and a pixel has only one class: it gets that of the smaller one"
-_TWICE = (
+_OVERLAP_WARNING = (
+    "segments of the DICOM Segmentation overlap, and a pixel has only one class: it gets that of the smaller one"
+)
+_DUPLICATE_WARNING = (
     "several DICOM Segmentations draw the same class on the same pixels, as two readers would: their union is used. "
     "To use one of them, name only its file"
 )
 
 
 def segments_source(
-    paths: Sequence[str], images: Sequence[Image], size: tuple[int, int], masks: MaskPlan
+    paths: Sequence[str], images: Sequence[FrameGeometry], size: tuple[int, int], mask_plan: MaskPlan
 ) -> tuple[Source, tuple[int, ...] | None, tuple[Note, ...]]:
-    """Lay Segmentations on the frames of a clip; `with_classes` then says which class each segment is.
+    """Match Segmentations to the frames of a clip. `assign_segment_classes` later assigns a class to each segment.
 
     Returns:
         The masks; the frames that they refer to, None for all; and notes on what was assumed.
@@ -51,84 +54,96 @@ def segments_source(
     Raises:
         DataError: they belong to another clip, do not say which frames they belong to, or have another size.
     """
-    parts: list[list[Part]] = [[] for _ in images]
+    layers_by_frame: list[list[Part]] = [[] for _ in images]
     notes: list[Note] = []
-    others = []
+    slice_errors = []
     for file, path in enumerate(paths):
-        found = dicom_seg.header(path)
+        segmentation = dicom_seg.header(path)
         try:
-            for layer, frame in _frames(found, images, notes):
-                parts[frame].append(Part(file, layer, _turn(found, layer, images[frame], size, masks.resize)))
+            for layer, frame in _match_layers(segmentation, images, notes):
+                layers_by_frame[frame].append(
+                    Part(file, layer, _find_orientation(segmentation, layer, images[frame], size, mask_plan.resize))
+                )
         except OtherSliceError as error:
-            others.append(error)
-    if len(others) == len(paths):
-        raise others[0]
-    labelled = None if all(parts) or masks.empty == "absent" else tuple(k for k, each in enumerate(parts) if each)
-    if labelled is not None and not masks.sparse and not masks.empty:
-        notes.append(_LEFT_OUT)
-    options = Segments(tuple(map(tuple, parts)), size)
+            slice_errors.append(error)
+    if len(slice_errors) == len(paths):
+        raise slice_errors[0]
+    labelled = None
+    if not all(layers_by_frame) and mask_plan.empty != "absent":
+        labelled = tuple(frame for frame, layers in enumerate(layers_by_frame) if layers)
+    if labelled is not None and not mask_plan.sparse and not mask_plan.empty:
+        notes.append(_UNREFERENCED_WARNING)
+    options = Segments(tuple(map(tuple, layers_by_frame)), size)
     return Source(reader=SEGMENTS, paths=tuple(paths), options=options), labelled, tuple(dict.fromkeys(notes))
 
 
-def _frames(found: Segmentation, images: Sequence[Image], notes: list[Note]) -> list[tuple[int, int]]:
-    """Return each layer that was drawn on the clip, with its frame."""
-    ours = {image.instance for image in images}
-    if ours == {""}:
-        notes.append(_UNCHECKED)
-        if len(found.instances) == 1:
-            (instance,) = found.instances
+def _match_layers(
+    segmentation: Segmentation, images: Sequence[FrameGeometry], notes: list[Note]
+) -> list[tuple[int, int]]:
+    """Return (layer, frame) for each layer that belongs to the clip, by its references to source images if possible."""
+    clip_instances = {image.instance for image in images}
+    if clip_instances == {""}:
+        notes.append(_UNCHECKED_WARNING)
+        if len(segmentation.instances) == 1:
+            (instance,) = segmentation.instances
             images = [image._replace(instance=instance) for image in images]
-    elif not _is_of(found, images):
+    elif not _may_belong_to(segmentation, images):
         raise OtherSliceError(
             "The DICOM Segmentation was drawn on another cine or slice: it refers to none of the clip's images. Pair "
             "it with the clip that it was drawn on. If the files were anonymised, both need the same new UIDs."
         )
-    files = {image.instance: image.frames for image in images}
-    own = [[source for source in layer.sources if source[0] in files] for layer in found.layers]
-    named = {layer: sources[0] for layer, sources in enumerate(own) if sources}
-    unclear = any(len(sources) > 1 for sources in own) or any(n is None and files[uid] > 1 for uid, n in named.values())
-    if unclear or "" in files or not all(layer.sources for layer in found.layers):
-        return _by_plane(found, images, notes)
-    for instance, number in named.values():
-        if number is not None and not 1 <= number <= files[instance]:
+    frame_counts = {image.instance: image.frames for image in images}
+    clip_sources = [[source for source in layer.sources if source[0] in frame_counts] for layer in segmentation.layers]
+    source_by_layer = {layer: sources[0] for layer, sources in enumerate(clip_sources) if sources}
+    has_several_sources = any(len(sources) > 1 for sources in clip_sources)
+    lacks_frame_number = any(number is None and frame_counts[uid] > 1 for uid, number in source_by_layer.values())
+    is_ambiguous = has_several_sources or lacks_frame_number
+    if is_ambiguous or "" in frame_counts or not all(layer.sources for layer in segmentation.layers):
+        return _match_layers_by_plane(segmentation, images, notes)
+    for instance, number in source_by_layer.values():
+        if number is not None and not 1 <= number <= frame_counts[instance]:
             raise DataError(
                 f"The DICOM Segmentation refers to frame {number} of a file whose frames are numbered 1 to "
-                f"{files[instance]}. Pair it with the uncut original, or export it again."
+                f"{frame_counts[instance]}. Pair it with the uncut original, or export it again."
             )
     frames = {(image.instance, image.number): frame for frame, image in enumerate(images)}
-    keys = {layer: (instance, number or 1) for layer, (instance, number) in named.items()}
+    keys = {layer: (instance, number or 1) for layer, (instance, number) in source_by_layer.items()}
     if pairs := [(layer, frames[key]) for layer, key in keys.items() if key in frames]:
         return pairs
-    raise _other_slice()
+    raise _make_other_slice_error()
 
 
-def _is_of(found: Segmentation, images: Sequence[Image]) -> bool:
-    """Whether nothing says that a Segmentation belongs to other images."""
-    if found.instances:
-        return any(image.instance in found.instances for image in images)
-    return not found.space or not images[0].space or found.space == images[0].space
+def _may_belong_to(segmentation: Segmentation, images: Sequence[FrameGeometry]) -> bool:
+    """Return whether a Segmentation's references and frame of reference are compatible with these images."""
+    if segmentation.instances:
+        return any(image.instance in segmentation.instances for image in images)
+    return not segmentation.space or not images[0].space or segmentation.space == images[0].space
 
 
-def _by_plane(found: Segmentation, images: Sequence[Image], notes: list[Note]) -> list[tuple[int, int]]:
-    """Find the frames of layers that name none: by position, then by temporal position, else in order."""
+def _match_layers_by_plane(
+    segmentation: Segmentation, images: Sequence[FrameGeometry], notes: list[Note]
+) -> list[tuple[int, int]]:
+    """Match layers without usable references to frames: by position, then by temporal position, else in order."""
     planes: dict[Plane | None, list[int]] = {}
     for frame, image in enumerate(images):
         planes.setdefault(image.plane, []).append(frame)
     runs: dict[tuple[int, tuple[int, ...]], list[int]] = {}
-    within: dict[Plane | None, tuple[int, ...]] = {}
-    for number, layer in enumerate(found.layers):
-        if layer.plane not in within:
-            near = [plane for plane in planes if not plane or not layer.plane or plane.holds(layer.plane, found.size)]
-            within[layer.plane] = tuple(sorted(frame for plane in near for frame in planes[plane]))
-        if within[layer.plane]:
-            runs.setdefault((layer.segment, within[layer.plane]), []).append(number)
+    frames_by_plane: dict[Plane | None, tuple[int, ...]] = {}
+    for number, layer in enumerate(segmentation.layers):
+        if layer.plane not in frames_by_plane:
+            matching_planes = [
+                plane for plane in planes if not plane or not layer.plane or plane.holds(layer.plane, segmentation.size)
+            ]
+            frames_by_plane[layer.plane] = tuple(sorted(frame for plane in matching_planes for frame in planes[plane]))
+        if frames_by_plane[layer.plane]:
+            runs.setdefault((layer.segment, frames_by_plane[layer.plane]), []).append(number)
     if not runs:
-        raise _other_slice()
+        raise _make_other_slice_error()
     pairs: list[tuple[int, int]] = []
     for (_, frames), layers in runs.items():
-        phases = _phases([found.layers[number] for number in layers], len(frames))
+        phases = _read_temporal_positions([segmentation.layers[number] for number in layers], len(frames))
         if phases is None and len(layers) != len(frames):
-            if found.instances and not images[0].instance:
+            if segmentation.instances and not images[0].instance:
                 raise DataError(
                     "The DICOM Segmentation names its frames by their DICOM files, and the clip is a converted copy. "
                     "Pair it with the DICOM files that it was drawn on."
@@ -139,38 +154,40 @@ def _by_plane(found: Segmentation, images: Sequence[Image], notes: list[Note]) -
                 "its source images."
             )
         if phases is None and len(frames) > 1:
-            notes.append(_IN_ORDER)
+            notes.append(_IN_ORDER_WARNING)
         pairs += zip(layers, frames if phases is None else [frames[phase] for phase in phases], strict=True)
     return pairs
 
 
-def _phases(layers: Sequence[Layer], frames: int) -> list[int] | None:
-    """The temporal positions of layers, from 0; None unless they can be frame numbers."""
-    phases = [layer.phase - 1 for layer in layers if layer.phase and 0 < layer.phase <= frames]
-    only_first = phases == [0] and frames > 1  # also what a program writes that knows nothing of time
+def _read_temporal_positions(layers: Sequence[Layer], num_frames: int) -> list[int] | None:
+    """Return the 0-based temporal positions of layers; None unless they can be frame indices."""
+    phases = [layer.phase - 1 for layer in layers if layer.phase and 0 < layer.phase <= num_frames]
+    only_first = phases == [0] and num_frames > 1  # programs without support for time write this too
     return phases if len(set(phases)) == len(layers) and not only_first else None
 
 
-def _other_slice() -> OtherSliceError:
+def _make_other_slice_error() -> OtherSliceError:
     return OtherSliceError(
         "The DICOM Segmentation was drawn on another slice: none of its frames belongs to the clip. Pair it with the "
         "slice that it was drawn on."
     )
 
 
-def _turn(found: Segmentation, layer: int, image: Image, size: tuple[int, int], resize: bool) -> Turn:
-    """Return what lays a layer on its frame: by their planes, or pixel on pixel without them."""
-    plane = found.layers[layer].plane
+def _find_orientation(
+    segmentation: Segmentation, layer: int, image: FrameGeometry, size: tuple[int, int], resize: bool
+) -> Turn:
+    """Return the flip or rotation that aligns a layer with its frame; the identity without image planes."""
+    plane = segmentation.layers[layer].plane
     if plane is None or image.plane is None:
-        if found.size == size or (resize and found.size != size[::-1]):
+        if segmentation.size == size or (resize and segmentation.size != size[::-1]):
             return Turn()
         raise SettingNeededError(
-            f"The DICOM Segmentation is {found.size[1]}x{found.size[0]} pixels while its clip is {size[1]}x{size[0]}. "
-            "If both show the same field of view, set dataset.mask_resize=true; otherwise export it at the size of "
-            "the frames.",
+            f"The DICOM Segmentation is {segmentation.size[1]}x{segmentation.size[0]} pixels while its clip is "
+            f"{size[1]}x{size[0]}. If both show the same field of view, set dataset.mask_resize=true; otherwise export "
+            "it at the size of the frames.",
             "dataset.mask_resize",
         )
-    turn = turn_between(image.plane.steps_of(plane)[:2], found.size, size, exact=True)
+    turn = turn_between(image.plane.steps_of(plane)[:2], segmentation.size, size, exact=True)
     if turn is None:
         raise DataError(
             "The pixels of the DICOM Segmentation do not lie on those of the frames that it refers to, by the position "
@@ -179,7 +196,9 @@ def _turn(found: Segmentation, layer: int, image: Image, size: tuple[int, int], 
     return turn
 
 
-def with_classes(cases: Sequence[Case], masks: MaskPlan, config: MaskConfig) -> tuple[list[Case], MaskPlan]:
+def assign_segment_classes(
+    cases: Sequence[Case], mask_plan: MaskPlan, config: MaskConfig
+) -> tuple[list[Case], MaskPlan]:
     """Give each segment in a data set its class: by its label, unless the settings give numbers.
 
     Returns:
@@ -189,102 +208,138 @@ def with_classes(cases: Sequence[Case], masks: MaskPlan, config: MaskConfig) -> 
         DataError: the segments do not fit the classes, or their numbers mean different things in different files.
     """
     sources = [case.streams["mask"] for case in cases if "mask" in case.streams and not is_declared_healthy(case)]
-    ours = [source for source in sources if source.reader == SEGMENTS]
-    files = [dicom_seg.header(path).labels for path in dict.fromkeys(path for each in ours for path in each.paths)]
-    if not files:
-        return list(cases), masks
-    segments = sorted({segment for labels in files for segment in labels.items()})
+    segment_sources = [source for source in sources if source.reader == SEGMENTS]
+    labels_by_file = [
+        dicom_seg.header(path).labels
+        for path in dict.fromkeys(path for source in segment_sources for path in source.paths)
+    ]
+    if not labels_by_file:
+        return list(cases), mask_plan
+    segments = sorted({segment for labels in labels_by_file for segment in labels.items()})
     names: dict[str, str] = {}
     for _, label in segments:
         names.setdefault(term_key(label), label)
     notes: list[Note] = []
-    if (new := NewData.get_current()) and not (config.classes or config.mask_values or config.mask_nonzero):
-        known = {term_key(name) for name in (*new.list_classes("segmentation"), *new.mapped)} - {"background"}
-        if known.isdisjoint(names):  # labels such as Segment 1 do not say which class they are
-            masks = plan(config := replace(config, **new.inherit("classes", "mask_values")))
-    if not (config.classes or config.mask_values or config.mask_nonzero) and len(ours) == len(sources):
-        found = tuple(label for key, label in names.items() if key != "background")
-        masks = plan(replace(config, classes=found if len(found) < 2 else ("background", *found)))
-        if len(found) > 1 and all(len(labels) == 1 for labels in files):
+    new_data = NewData.get_current()
+    if new_data and not (config.classes or config.mask_values or config.mask_nonzero):
+        model_keys = {term_key(name) for name in (*new_data.list_classes("segmentation"), *new_data.mapped)}
+        model_keys -= {"background"}
+        if model_keys.isdisjoint(names):  # labels such as Segment 1 do not identify a class
+            config = replace(config, **new_data.inherit("classes", "mask_values"))
+            mask_plan = plan(config)
+    if not (config.classes or config.mask_values or config.mask_nonzero) and len(segment_sources) == len(sources):
+        foreground = tuple(label for key, label in names.items() if key != "background")
+        mask_plan = plan(replace(config, classes=foreground if len(foreground) < 2 else ("background", *foreground)))
+        if len(foreground) > 1 and all(len(labels) == 1 for labels in labels_by_file):
             notes.append(
-                f"the DICOM Segmentations have one segment each, and each label is a class: {few(found)}. If they all "
-                "mean the same, set dataset.mask_nonzero=true"
+                f"the DICOM Segmentations have one segment each, and each label is a class: {few(foreground)}. If they "
+                "all mean the same, set dataset.mask_nonzero=true"
             )
-    table = _classes(segments, names, masks, bool(config.mask_values), notes)
-    return [_with_table(case, table, masks, config, notes) for case in cases], masks
+    class_map = _map_segments_to_classes(segments, names, mask_plan, bool(config.mask_values), notes)
+    return [_apply_class_map(case, class_map, mask_plan, config, notes) for case in cases], mask_plan
 
 
-def _classes(
-    segments: Sequence[tuple[int, str]], names: Mapping[str, str], masks: MaskPlan, numbered: bool, notes: list[Note]
+def _map_segments_to_classes(
+    segments: Sequence[tuple[int, str]],
+    names: Mapping[str, str],
+    mask_plan: MaskPlan,
+    has_mask_values: bool,
+    notes: list[Note],
 ) -> dict[tuple[int, str], int]:
     """Return the class of each segment, given as number and label."""
-    if masks.nonzero:
+    if mask_plan.nonzero:
         return dict.fromkeys(segments, 1)
-    count = max(2, len(masks.classes))
-    wanted = {term_key(name): number for number, name in enumerate(masks.classes[1 - count :], 1)}
-    listed = few([f"{number} {label!r}" for number, label in segments], 8)
-    if names.keys() <= wanted.keys() or wanted.keys() <= names.keys():
-        if unused := [label for key, label in names.items() if key not in wanted and key != "background"]:
+    num_classes = max(2, len(mask_plan.classes))
+    class_by_key = {term_key(name): number for number, name in enumerate(mask_plan.classes[1 - num_classes :], 1)}
+    segment_list = few([f"{number} {label!r}" for number, label in segments], 8)
+    if names.keys() <= class_by_key.keys() or class_by_key.keys() <= names.keys():
+        if unused := [label for key, label in names.items() if key not in class_by_key and key != "background"]:
             notes.append(
                 Remark("note", f"segments that dataset.classes does not name count as background: {few(unused)}")
             )
-        return {segment: wanted.get(term_key(segment[1]), 0) for segment in segments}
-    if len(names) == 1 and count == 2:
+        return {segment: class_by_key.get(term_key(segment[1]), 0) for segment in segments}
+    if len(names) == 1 and num_classes == 2:
         return dict.fromkeys(segments, 1)
-    values = {value: number for number, value in enumerate(masks.values if numbered else range(count))}
-    values |= {masks.ignore: UNLABELLED} if masks.ignore > 0 else {}
-    table = {segment: values.get(segment[0], -1) for segment in segments}
+    values = {value: number for number, value in enumerate(mask_plan.values if has_mask_values else range(num_classes))}
+    if mask_plan.ignore > 0:
+        values[mask_plan.ignore] = UNLABELLED
+    class_map = {segment: values.get(segment[0], -1) for segment in segments}
     one_number_each = len({(number, term_key(label)) for number, label in segments}) == len(names)
-    if not one_number_each or any(n < 0 or wanted.get(term_key(label), n) != n for (_, label), n in table.items()):
+    if not one_number_each or any(
+        class_index < 0 or class_by_key.get(term_key(label), class_index) != class_index
+        for (_, label), class_index in class_map.items()
+    ):
         raise DataError(
-            f"The segments of the DICOM Segmentations ({listed}) fit dataset.classes={list(masks.classes)} neither by "
-            "label nor by number. Name the classes as the segments are labelled; or set neither dataset.classes nor "
-            "dataset.mask_values, which makes a class of each label; or set dataset.mask_nonzero=true for one class."
+            f"The segments of the DICOM Segmentations ({segment_list}) fit dataset.classes={list(mask_plan.classes)} "
+            "neither by label nor by number. Name the classes as the segments are labelled; or set neither "
+            "dataset.classes nor dataset.mask_values, which makes a class of each label; or set "
+            "dataset.mask_nonzero=true for one class."
         )
-    if not numbered or len({number for number, _ in segments}) < len(names):
-        notes.append(f"segments are assigned to classes by their numbers, whatever their labels: {listed}")
-    return table
+    if not has_mask_values or len({number for number, _ in segments}) < len(names):
+        notes.append(f"segments are assigned to classes by their numbers, whatever their labels: {segment_list}")
+    return class_map
 
 
-def _with_table(
-    case: Case, table: Mapping[tuple[int, str], int], masks: MaskPlan, config: MaskConfig, notes: Sequence[Note]
+def _apply_class_map(
+    case: Case, class_map: Mapping[tuple[int, str], int], mask_plan: MaskPlan, config: MaskConfig, notes: Sequence[Note]
 ) -> Case:
     """Return a case whose segments have these classes."""
     source = case.streams.get("mask")
     if source is None or source.reader != SEGMENTS:
         return case
-    found = [dicom_seg.header(path) for path in source.paths]
-    classes = tuple(tuple((segment[0], table[segment]) for segment in each.labels.items()) for each in found)
-    values, options = tuple(range(max(2, len(masks.classes)))), replace(source.options, classes=classes)
+    segmentations = [dicom_seg.header(path) for path in source.paths]
+    classes = tuple(
+        tuple((segment[0], class_map[segment]) for segment in segmentation.labels.items())
+        for segmentation in segmentations
+    )
+    values = tuple(range(max(2, len(mask_plan.classes))))
+    options = replace(source.options, classes=classes)
     source = replace(source, values=values, ignore=UNLABELLED, configured=True, options=options)
-    if (config.mask_values or config.mask_nonzero) and _is_plain(options, found[0], masks):
-        source = masks.source("dicom", source.paths)
-    elif (len(found) > 1 or found[0].may_overlap) and _overlaps(source):
-        notes = [*notes, _OVERLAP]
-    if len(found) > 1 and _is_drawn_twice(source):
-        notes = [*notes, _TWICE]
-    # a frame counts as drawn only if no model has contributed to it
-    by_model = tuple(k for k, parts in enumerate(options.parts) if any(found[part.file].predicted for part in parts))
-    return replace(case, streams={**case.streams, "mask": source}, model_labelled=by_model, notes=(*case.notes, *notes))
-
-
-def _is_plain(segments: Segments, found: Segmentation, masks: MaskPlan) -> bool:
-    """Whether a Segmentation gives the same masks if it is read as a cine; runs know it by that source."""
-    if len(segments.classes) > 1 or found.threshold or found.grounds - {0} or found.size != segments.size:
-        return False
-    if not found.grounds and found.size[0] * found.size[1] % 8:  # pydicom needs frames of whole bytes
-        return False
-    raw = [(number if found.grounds else 1, known) for number, known in segments.classes[0]]
-    return (
-        len(found.layers) == len(segments.parts)
-        and all(parts == (Part(0, frame, Turn()),) for frame, parts in enumerate(segments.parts))
-        and (masks.nonzero or all(dict(enumerate(masks.values)).get(known) == value for value, known in raw))
-        and masks.values[:1] in ((), (0,))
+    if (config.mask_values or config.mask_nonzero) and _is_plain(options, segmentations[0], mask_plan):
+        source = mask_plan.source("dicom", source.paths)
+    elif (len(segmentations) > 1 or segmentations[0].may_overlap) and _has_overlap(source):
+        notes = [*notes, _OVERLAP_WARNING]
+    if len(segmentations) > 1 and _is_annotated_twice(source):
+        notes = [*notes, _DUPLICATE_WARNING]
+    # A frame counts as manually annotated only if no model has contributed to it.
+    model_frames = tuple(
+        frame for frame, parts in enumerate(options.parts) if any(segmentations[part.file].predicted for part in parts)
+    )
+    return replace(
+        case, streams={**case.streams, "mask": source}, model_labelled=model_frames, notes=(*case.notes, *notes)
     )
 
 
-def _overlaps(source: Source) -> bool:
-    """Whether two classes share a pixel. Pixels that cannot be read are left to the reader to refuse."""
+def _is_plain(segments: Segments, segmentation: Segmentation, mask_plan: MaskPlan) -> bool:
+    """Return whether a Segmentation gives the same masks if it is read as an ordinary DICOM cine.
+
+    That simpler source is then used, because stored runs identify the masks by it.
+    """
+    if (
+        len(segments.classes) > 1
+        or segmentation.threshold
+        or segmentation.grounds - {0}
+        or segmentation.size != segments.size
+    ):
+        return False
+    if (
+        not segmentation.grounds and segmentation.size[0] * segmentation.size[1] % 8
+    ):  # pydicom needs frames of whole bytes
+        return False
+    raw = [(number if segmentation.grounds else 1, class_index) for number, class_index in segments.classes[0]]
+    return (
+        len(segmentation.layers) == len(segments.parts)
+        and all(parts == (Part(0, frame, Turn()),) for frame, parts in enumerate(segments.parts))
+        and (
+            mask_plan.nonzero
+            or all(dict(enumerate(mask_plan.values)).get(class_index) == value for value, class_index in raw)
+        )
+        and mask_plan.values[:1] in ((), (0,))
+    )
+
+
+def _has_overlap(source: Source) -> bool:
+    """Return whether two classes share a pixel. Read errors are ignored here, and reported when masks are loaded."""
     with contextlib.suppress(DataError):
         for frame, parts in enumerate(source.options.parts):
             areas = list(class_areas(source, frame).values()) if len(parts) > 1 and len(source.values) > 2 else []
@@ -293,13 +348,13 @@ def _overlaps(source: Source) -> bool:
     return False
 
 
-def _is_drawn_twice(source: Source) -> bool:
-    """Whether two files give a pixel the same class. Pixels that cannot be read are left to the reader to refuse."""
+def _is_annotated_twice(source: Source) -> bool:
+    """Return whether two files give a pixel the same class. Read errors are ignored, as in `_has_overlap`."""
     with contextlib.suppress(DataError):
         for frame, parts in enumerate(source.options.parts):
             files = {part.file for part in parts}
-            drawn = [class_areas(source, frame, file) for file in files] if len(files) > 1 else []
-            for one, other in itertools.combinations(drawn, 2):
-                if any((one[number] & other[number]).any() for number in one.keys() & other.keys()):
+            areas_by_file = [class_areas(source, frame, file) for file in files] if len(files) > 1 else []
+            for first, second in itertools.combinations(areas_by_file, 2):
+                if any((first[number] & second[number]).any() for number in first.keys() & second.keys()):
                     return True
     return False

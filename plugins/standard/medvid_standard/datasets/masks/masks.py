@@ -1,4 +1,4 @@
-"""What adapters share about masks: their configuration, and the resulting sources and outputs."""
+"""The mask settings that all layouts share, the plan for reading masks that follows from them, and sanity checks."""
 
 import contextlib
 import itertools
@@ -15,13 +15,13 @@ from medvid_core.data.readers import image_size, read_masks
 from medvid_core.data.readers.masks import LEAST_WHITE, white_of
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.folders import labelled_frames
+from medvid_standard.datasets.folders import find_labelled_frames
 from medvid_standard.formats import class_masks
 
 ABSENT_IN_IMAGES = "absent_in_images"
 
-_PIXELS_AT_ONCE = 2**23
-_LOOKED_AT = 8
+_PIXELS_PER_CHUNK = 2**23
+_NUM_SAMPLED_MASKS = 8
 """Number of masks in a data set inspected to decide whether objects are white or black."""
 
 
@@ -64,7 +64,18 @@ class MaskConfig:
 
 @dataclass(frozen=True)
 class MaskPlan:
-    """Class names, raw values and the way to read them."""
+    """The resolved form of a `MaskConfig`: how to read the masks of a data set.
+
+    Attributes:
+        classes: the class names, with the default filled in.
+        values: the raw pixel value of each class, background first; empty with ``nonzero``.
+        nonzero: see ``mask_nonzero`` in `MaskConfig`.
+        ignore: see ``mask_ignore``.
+        resize: see ``mask_resize``.
+        sparse: see ``mask_sparse``.
+        empty: see ``mask_empty``.
+        first: see ``mask_first_frame``.
+    """
 
     classes: tuple[str, ...]
     values: tuple[int, ...]
@@ -77,27 +88,27 @@ class MaskPlan:
     first: int = -1
 
     def output(self) -> OutputSpec:
-        """What a model predicts from these masks."""
+        """Return the segmentation output that a model learns from these masks."""
         return OutputSpec(name="mask", task="segmentation", classes=self.classes)
 
     def make_case(self, name: str, frames: Sequence[Path], masks: tuple[str, ...], split: str | None) -> Case:
         """Return a case stored frame by frame, with a mask path (or an empty one) for each. It is its own patient."""
         video = Source(reader="frames", paths=tuple(map(str, frames)))
         streams = {"video": video, "mask": self.source("frames", masks)}
-        labelled = labelled_frames(masks)
+        labelled = find_labelled_frames(masks)
         return Case(case_id=name, group_id=name, frames=len(frames), streams=streams, labelled=labelled, split=split)
 
     def source(self, reader: str, paths: tuple[str, ...]) -> Source:
-        """The mask stream of one case.
+        """Return the mask stream of one case.
 
         Raises:
             DataError: the masks are stored in a way that changes class numbers.
         """
-        if _holds_numbers(self):
-            changed = next((path for path in paths if _is_lossy(reader, path)), None)
-            if changed:
+        if _holds_class_indices(self):
+            lossy_path = next((path for path in paths if _is_lossy(reader, path)), None)
+            if lossy_path:
                 raise DataError(
-                    f"The mask {changed} is stored with loss or as YUV, which changes class numbers. Export it "
+                    f"The mask {lossy_path} is stored with loss or as YUV, which changes class numbers. Export it "
                     "again as PNG, or as a video with the codec FFV1 and the pixel format gray."
                 )
         return Source(
@@ -111,37 +122,37 @@ class MaskPlan:
         )
 
 
-def _holds_numbers(masks: MaskPlan | Source) -> bool:
-    """Whether raw values are class numbers, not black and white."""
+def _holds_class_indices(masks: MaskPlan | Source) -> bool:
+    """Return whether raw values are class numbers, not black and white."""
     return not masks.nonzero and white_of(masks.values) < LEAST_WHITE
 
 
 def _is_lossy(reader: str, path: str) -> bool:
-    """Whether a file is stored with loss."""
+    """Return whether a file is stored with loss."""
     if reader == "video":
         return not video.probe(path).exact
     return reader == "frames" and is_lossy(path)
 
 
 def plan(config: MaskConfig) -> MaskPlan:
-    """Determine classes and values.
+    """Validate the mask settings, and fill in the default class names and pixel values.
 
     Raises:
         ConfigError: if names and values do not match.
     """
     values = tuple(config.mask_values)
-    classes = tuple(config.classes) or default_classes(len(values) - 1, "foreground")
-    wanted = max(2, len(classes))
+    classes = tuple(config.classes) or make_default_classes(len(values) - 1, "foreground")
+    num_classes = max(2, len(classes))
     if config.mask_nonzero and (len(classes) > 1 or values):
         raise ConfigError(
             "dataset.mask_nonzero=true makes one class of every non-zero value: it goes with one name in "
             f"dataset.classes and no dataset.mask_values, not with classes {list(classes)} and values "
             f"{list(values)}. Set dataset.mask_nonzero=false to distinguish values."
         )
-    if values and len(values) != wanted:
+    if values and len(values) != num_classes:
         raise ConfigError(
-            f"dataset.mask_values={list(values)} must hold {wanted} values, one for each class in order, background "
-            f"first, to fit dataset.classes={list(classes)}."
+            f"dataset.mask_values={list(values)} must hold {num_classes} values, one for each class in order, "
+            f"background first, to fit dataset.classes={list(classes)}."
         )
     if len(classes) > 255 or len(set(classes)) < len(classes) or len(set(values)) < len(values):
         raise ConfigError(
@@ -157,9 +168,9 @@ def plan(config: MaskConfig) -> MaskPlan:
         )
     if config.mask_empty not in ("", "absent", ABSENT_IN_IMAGES, "unlabelled", "unlabeled"):
         raise ConfigError(f"dataset.mask_empty={config.mask_empty} must be absent or unlabelled.")
-    new = NewData.get_current()
-    if new and new.outputs and new.of_run.get("mask_empty") == "absent" and not config.mask_sparse:
-        config = replace(config, **new.inherit("mask_empty"))
+    new_data = NewData.get_current()
+    if new_data and new_data.outputs and new_data.of_run.get("mask_empty") == "absent" and not config.mask_sparse:
+        config = replace(config, **new_data.inherit("mask_empty"))
     if not values and not config.mask_nonzero:
         binary = (0, 1) if config.mask_ignore == 255 else (0, 255)
         values = binary if len(classes) == 1 else tuple(range(len(classes)))
@@ -169,29 +180,29 @@ def plan(config: MaskConfig) -> MaskPlan:
         config.mask_nonzero,
         config.mask_ignore,
         config.mask_resize,
-        sparse=config.mask_sparse or new is not None,  # new data show by their files which frames have masks
+        sparse=config.mask_sparse or new_data is not None,  # in new data, any frame may lack a mask
         empty=config.mask_empty.replace("unlabeled", "unlabelled"),
         first=config.mask_first_frame,
     )
 
 
-def read_in_portions(case: Case, masks: Source) -> Iterator[tuple[Sequence[int], Array]]:
+def read_mask_chunks(case: Case, masks: Source) -> Iterator[tuple[Sequence[int], Array]]:
     """Yield the labelled frames of a case with their masks [T,H,W], a few million pixels at a time."""
     frames = range(case.frames) if case.labelled is None else case.labelled
     size = image_size(case.streams["video"])
-    for portion in itertools.batched(frames, max(1, _PIXELS_AT_ONCE // (size[0] * size[1])), strict=False):
-        yield portion, read_masks(masks, portion, size)
+    for chunk in itertools.batched(frames, max(1, _PIXELS_PER_CHUNK // (size[0] * size[1])), strict=False):
+        yield chunk, read_masks(masks, chunk, size)
 
 
-def default_classes(foregrounds: int, only: str = "class1") -> tuple[str, ...]:
+def make_default_classes(num_foreground: int, single_name: str = "class1") -> tuple[str, ...]:
     """Default names for classes: one foreground (binary), or background and ``class1``, ``class2``, …."""
-    if foregrounds < 2:
-        return (only,)
-    return ("background", *(f"class{number}" for number in range(1, foregrounds + 1)))
+    if num_foreground < 2:
+        return (single_name,)
+    return ("background", *(f"class{number}" for number in range(1, num_foreground + 1)))
 
 
 def check_masks(cases: Sequence[Case], config: MaskConfig) -> None:
-    """Refuse masks that would be misread, unless ``mask_values`` says what they contain.
+    """Reject masks that would be misread, unless ``mask_values`` specifies their values.
 
     Raises:
         DataError: objects are black on white, or nothing is black; or palettes assign different numbers to a colour.
@@ -199,77 +210,84 @@ def check_masks(cases: Sequence[Case], config: MaskConfig) -> None:
     annotated = [case for case in cases if "mask" in case.streams and case.labelled != ()]
     if not config.mask_values:
         _require_one_palette([case.streams["mask"] for case in annotated])
-        _require_black_ground(annotated, config)
+        _require_black_background(annotated, config)
 
 
 def _require_one_palette(sources: Sequence[Source]) -> None:
-    """Refuse class numbers from inconsistent palettes, as written by programs that number the colours per picture.
+    """Reject class indices from inconsistent palettes, as written by programs that number the colours per image.
 
     Pixels are read only if there are several palettes.
     """
-    numbered = [source for source in sources if source.reader == "frames" and _holds_numbers(source)]
+    numbered = [source for source in sources if source.reader == "frames" and _holds_class_indices(source)]
     paths = [path for source in numbered for path in source.paths if path]
     if len({palette_of(path) for path in paths} - {b""}) < 2:
         return
-    seen: dict[int | bytes, tuple[int | bytes, str]] = {}
+    # Indices and colours must map one to one, so both directions are recorded, each with the first file that has it.
+    counterparts: dict[int | bytes, tuple[int | bytes, str]] = {}
     for path in paths:
-        for number, colour in class_colours(path).items():
-            for one, other in ((number, colour), (colour, number)):
-                known, where = seen.setdefault(one, (other, path))
-                if known != other:
+        for index, colour in class_colours(path).items():
+            for key, value in ((index, colour), (colour, index)):
+                first_value, first_path = counterparts.setdefault(key, (value, path))
+                if first_value != value:
                     raise DataError(
-                        f"The masks {where} and {path} have palettes that number the same colours differently. Save "
-                        "all masks with one palette, or set dataset.mask_values=[…] if the numbers are right whatever "
-                        "their colours, or dataset.mask_nonzero=true if every colour is the one class."
+                        f"The masks {first_path} and {path} have palettes that number the same colours differently. "
+                        "Save all masks with one palette, or set dataset.mask_values=[…] if the numbers are right "
+                        "whatever their colours, or dataset.mask_nonzero=true if every colour is the one class."
                     )
 
 
-def _require_black_ground(annotated: Sequence[Case], config: MaskConfig) -> None:
-    """Refuse black objects on white (as drawn by ImageJ), detected by white corners; and masks without any black."""
-    black, white = set[int](), dict[int, list[tuple[bool, str]]]()
-    for number, where, inside in _some_masks(annotated):
-        if inside[[0, 0, -1, -1], [0, -1, 0, -1]].all():
-            white.setdefault(number, []).append((bool(inside.all()), where))
+def _require_black_background(annotated: Sequence[Case], config: MaskConfig) -> None:
+    """Reject inverted masks: black objects on white (as from ImageJ), detected by white corners, or no black at all."""
+    valid_classes: set[int] = set()
+    suspects: dict[int, list[tuple[bool, str]]] = {}  # class → (is all white, location) of masks with white corners
+    for class_index, location, foreground in _sample_masks(annotated):
+        corners = foreground[[0, 0, -1, -1], [0, -1, 0, -1]]
+        if corners.all():
+            suspects.setdefault(class_index, []).append((bool(foreground.all()), location))
         else:
-            black.add(number)
-    wrong = [min(found) for number, found in white.items() if number not in black]
-    if not wrong:
+            valid_classes.add(class_index)
+    inverted = [min(examples) for class_index, examples in suspects.items() if class_index not in valid_classes]
+    if not inverted:
         return
-    is_whole, where = wrong[0]
+    is_all_white, location = inverted[0]
     stream = annotated[0].streams["mask"]
-    if is_whole or stream.reader == class_masks.READER:
+    if is_all_white or stream.reader == class_masks.READER:
         raise DataError(
-            f"The masks are {'nowhere black' if is_whole else 'white at all corners'} ({where}), as if objects "
+            f"The masks are {'nowhere black' if is_all_white else 'white at all corners'} ({location}), as if objects "
             "were black or in colour on white. Save the object white on black."
         )
     value = max(getattr(stream.options, "stored", stream).values, default=255)
-    also = " and dataset.mask_nonzero=false" if config.mask_nonzero else ""
+    further_setting = " and dataset.mask_nonzero=false" if config.mask_nonzero else ""
     raise DataError(
-        f'The masks are white at all corners ({where}), as if objects were black. Set "dataset.mask_values=[{value},0]"'
-        f'{also} if they are, "dataset.mask_values=[0,{value}]"{also} if white is the object.'
+        f"The masks are white at all corners ({location}), as if objects were black. "
+        f'Set "dataset.mask_values=[{value},0]"{further_setting} if they are, '
+        f'"dataset.mask_values=[0,{value}]"{further_setting} if white is the object.'
     )
 
 
-def _some_masks(annotated: Sequence[Case]) -> Iterator[tuple[int, str, Array]]:
-    """Yield about `_LOOKED_AT` masks for each class stored against all else: its number, its location, the object.
+def _sample_masks(annotated: Sequence[Case]) -> Iterator[tuple[int, str, Array]]:
+    """Yield a few binary masks of each class, as (class index, case and frame, foreground bool [H,W]).
 
-    Masks that cannot be read are left to the reader to refuse.
+    Unreadable masks are skipped here, and reported when they are loaded.
     """
-    some = annotated[:: 1 + len(annotated) // _LOOKED_AT]
-    for case in some:
+    sampled_cases = annotated[:: 1 + len(annotated) // _NUM_SAMPLED_MASKS]
+    for case in sampled_cases:
         labelled = case.labelled or range(case.frames)
-        step = 1 + len(labelled) * len(some) // _LOOKED_AT
+        step = 1 + len(labelled) * len(sampled_cases) // _NUM_SAMPLED_MASKS
         for frame in labelled[min(step, len(labelled)) // 2 :: step]:
-            for number, source in enumerate(_one_class_each(case.streams["mask"])):
+            for number, source in enumerate(_list_binary_sources(case.streams["mask"])):
                 with contextlib.suppress(DataError):
                     mask = read_masks(source, [frame])[0]
                     if (mask != UNLABELLED).any():
                         yield number, f"case {case.case_id!r}, frame {frame}", mask == 1
 
 
-def _one_class_each(source: Source) -> list[Source]:
-    """The masks that separate one class from all else: these, or those of each class if it has its own files."""
+def _list_binary_sources(source: Source) -> list[Source]:
+    """Return the binary masks in a source: itself if it is binary, or one source per class with files of its own."""
     if source.reader == class_masks.READER:
         count = len(source.values)
-        return [Source(reader="frames", paths=source.paths[k::count], nonzero=True) for k in range(1, count)]
+        return [
+            Source(reader="frames", paths=source.paths[class_index::count], nonzero=True)
+            for class_index in range(1, count)
+        ]
     return [source] if source.nonzero or len(source.values) == 2 else []

@@ -1,7 +1,8 @@
-"""Masks that ``predict`` wrote, wherever they lie now: their classes, and which of them people have corrected.
+"""Masks that ``predict`` wrote, used as pseudo-labels: find their classes, and which of them were corrected by hand.
 
-See `medvid.prediction.writing.write_masks` for what is recorded. A file is model-labelled if it still has its
-mark or, in the folder that it was written to, the same pixels. Any other file among them counts as drawn.
+``predict`` marks each PNG file with a private chunk that lists the model's classes, and records checksums next to the
+folder (see `medvid.prediction.writing.write_masks`). A file is model-labelled if it still has its mark or, in its
+original folder, still matches its checksum. Any other file among them counts as a manual annotation.
 """
 
 import struct
@@ -30,10 +31,10 @@ from medvid_standard.datasets.masks.written_masks import ANNOTATE_MARK, is_propa
 
 READER = f"{__name__}:read_corrected"
 
-_MARK = b"mdVD"
-_FIRST_CHUNK = 33  # bytes of a PNG file before the chunk that follows its header
+_CHUNK_TYPE = b"mdVD"
+_FIRST_CHUNK_OFFSET = 33  # bytes of a PNG file before the chunk that follows its header
 _COLOURS = palette(1).tobytes()
-_UNMARKED = (
+_UNMARKED_WARNING = (
     "the masks have the colours that predict gives them, but were saved by another program or an earlier release: they "
     "count as drawn"
 )
@@ -50,12 +51,12 @@ class _Origin(NamedTuple):
 
 @dataclass(frozen=True)
 class Corrected:
-    """How to read predicted masks among which there are others: the ``options`` of their `Source`.
+    """The ``options`` of a `Source` that mixes predicted masks with manually corrected ones.
 
     Attributes:
-        table: for each of the model's classes, that of the data set.
-        drawn: how files without the model's colours are read.
-        size: of the frames.
+        table: the data set's class index for each class of the model.
+        drawn: how to read files that do not have the model's colours.
+        size: height and width of the frames.
     """
 
     table: tuple[int, ...]
@@ -63,12 +64,15 @@ class Corrected:
     size: tuple[int, int]
 
 
-def _head(path: str | Path) -> Classes | None:
-    """Return the classes in the mark of a file; none if it only has the colours of a prediction; else None."""
+def _read_marked_classes(path: str | Path) -> Classes | None:
+    """Return the classes in the mark of a PNG file.
+
+    The result is () if the file has only the palette of a prediction or the mark of ``annotate``, and None otherwise.
+    """
     with suppress(OSError, ValueError, TypeError, struct.error), open(path, "rb") as file:
-        file.seek(_FIRST_CHUNK)
+        file.seek(_FIRST_CHUNK_OFFSET)
         length, kind = struct.unpack(">I4s", file.read(8))
-        if kind == _MARK:
+        if kind == _CHUNK_TYPE:
             return tuple(map(str, parse_json(file.read(min(length, 2**20))))) or None
         if kind == b"PLTE" and file.read(len(_COLOURS)) == _COLOURS:
             return ()
@@ -77,56 +81,62 @@ def _head(path: str | Path) -> Classes | None:
     return None
 
 
-def _record(path: str | Path) -> dict[str, object]:
-    """Return what is recorded beside the folder of a mask; nothing unless ``predict`` wrote it there."""
+def _read_record(path: str | Path) -> dict[str, object]:
+    """Return the content of ``masks.json`` next to a mask's folder; empty unless ``predict`` wrote that folder."""
     folder = Path(path).parent
-    at_home = folder.name == "masks" and folder.with_name("made.json").is_file()
-    found = read_json(folder.with_name("masks.json")) if at_home else {}
-    return found if isinstance(found.get("classes"), list) and isinstance(found.get("crc32"), dict) else {}
+    is_prediction_folder = folder.name == "masks" and folder.with_name("made.json").is_file()
+    record = read_json(folder.with_name("masks.json")) if is_prediction_folder else {}
+    return record if isinstance(record.get("classes"), list) and isinstance(record.get("crc32"), dict) else {}
 
 
 def are_numbered(mask: Path, frames: int) -> bool:
-    """Whether ``predict`` has named a mask and the others of its video by the numbers of their frames."""
-    checksums = _record(mask).get("crc32")
+    """Return whether ``predict`` has named a mask and the others of its video by the numbers of their frames."""
+    checksums = _read_record(mask).get("crc32")
     return isinstance(checksums, dict) and checksums.keys() == set(number_frames(frames))
 
 
 def are_predicted(paths: Iterable[str | Path]) -> bool:
-    """Whether ``predict`` wrote some of these masks, whatever has been corrected since."""
+    """Return whether ``predict`` wrote some of these masks, whatever has been corrected since."""
     files = [path for path in paths if path]
-    return bool(files and (_record(files[0]) or any(map(_head, files))))
+    return bool(files and (_read_record(files[0]) or any(map(_read_marked_classes, files))))
 
 
-def _origin(case: Case) -> _Origin | None:
-    """Return what is known of the model behind a case's masks: no classes if only their colours are a model's."""
+def _find_origin(case: Case) -> _Origin | None:
+    """Return the origin of a case's masks, or None if it is no model. Classes are empty if only the palette matches."""
     source = case.streams.get("mask")
     if source is None or source.reader != "frames" or not any(source.paths):
         return None
-    heads = {frame: _head(path) for frame, path in enumerate(source.paths) if path}
-    record = _record(next(filter(None, source.paths)))
-    listed, checksums = record.get("classes"), record.get("crc32")
-    found = {head for head in heads.values() if head} | ({tuple(listed)} if isinstance(listed, list) else set())
-    if not found:
-        unnamed = [frame for frame, head in heads.items() if head == ()]
-        return _Origin((), tuple(frame for frame in unnamed if is_propagated(source.paths[frame]))) if unnamed else None
-    if len(found) > 1:
-        one, other, *_ = map(list, sorted(found))
+    marks = {frame: _read_marked_classes(path) for frame, path in enumerate(source.paths) if path}
+    record = _read_record(next(filter(None, source.paths)))
+    recorded_classes = record.get("classes")
+    class_lists = {classes for classes in marks.values() if classes}
+    if isinstance(recorded_classes, list):
+        class_lists.add(tuple(recorded_classes))
+    if not class_lists:
+        unnamed = [frame for frame, mark in marks.items() if mark == ()]
+        if not unnamed:
+            return None
+        return _Origin((), tuple(frame for frame in unnamed if is_propagated(source.paths[frame])))
+    if len(class_lists) > 1:
+        first, second, *_ = map(list, sorted(class_lists))
         raise DataError(
-            f"The masks of case {case.case_id!r} were predicted by models with different classes, {one} and {other}. "
-            "Keep those of one model."
+            f"The masks of case {case.case_id!r} were predicted by models with different classes, {first} and "
+            f"{second}. Keep those of one model."
         )
-    (classes,) = found
-    known = checksums if isinstance(checksums, dict) else {}
-    return _Origin(
-        classes, tuple(k for k, head in heads.items() if head or _is_unchanged(source.paths[k], classes, known))
+    (classes,) = class_lists
+    recorded_checksums = record.get("crc32")
+    checksums = recorded_checksums if isinstance(recorded_checksums, dict) else {}
+    model_frames = tuple(
+        frame for frame, mark in marks.items() if mark or _is_unchanged(source.paths[frame], classes, checksums)
     )
+    return _Origin(classes, model_frames)
 
 
 def _is_unchanged(path: str, classes: Classes, checksums: dict[str, int]) -> bool:
-    """Whether a file was only saved again. What cannot be read is left to the reader to refuse."""
+    """Return whether a mask still matches its checksum. Read errors are ignored here, and reported at loading."""
     with suppress(DataError):
         if (name := Path(path).stem) in checksums:
-            mask = _by_colour(path, read_raw_mask(path), max(2, len(classes)))
+            mask = _decode_colours(path, read_raw_mask(path), max(2, len(classes)))
             if mask is None:
                 as_numbers = Source(reader="frames", paths=(path,), values=tuple(range(len(classes))))
                 mask = read_masks(replace(as_numbers, nonzero=len(classes) < 3), [0])[0]
@@ -134,36 +144,40 @@ def _is_unchanged(path: str, classes: Classes, checksums: dict[str, int]) -> boo
     return False
 
 
-def with_model_masks(
-    cases: Sequence[Case], masks: MaskPlan, config: MaskConfig
+def apply_model_masks(
+    cases: Sequence[Case], mask_plan: MaskPlan, config: MaskConfig
 ) -> tuple[list[Case], MaskPlan, set[int]]:
-    """Read predicted masks as the class numbers that they are, and record which are model-labelled.
+    """Set up predicted masks to be read as class indices, and record which frames are model-labelled.
 
     Returns:
-        The cases; the plan, with the model's classes if the settings name none; and the places of the cases whose
+        The cases; the plan, with the model's classes if the settings name none; and the indices of the cases whose
         masks were predicted.
 
     Raises:
         DataError: the model's classes do not fit those of the data set.
     """
-    origins = {number: origin for number, case in enumerate(cases) if (origin := _origin(case))}
-    predicted = {number for number, origin in origins.items() if origin.classes}
+    origins = {index: origin for index, case in enumerate(cases) if (origin := _find_origin(case))}
+    predicted = {index for index, origin in origins.items() if origin.classes}
     if predicted and not config.classes:
-        alone = len(predicted) == sum("mask" in case.streams and not is_declared_healthy(case) for case in cases)
-        masks = _named(masks, [origins[number].classes for number in sorted(predicted)], config, alone)
-    found = list(map(_mark_other_files, cases))
+        are_all_predicted = len(predicted) == sum(
+            "mask" in case.streams and not is_declared_healthy(case) for case in cases
+        )
+        mask_plan = _adopt_model_classes(
+            mask_plan, [origins[index].classes for index in sorted(predicted)], config, are_all_predicted
+        )
+    updated = list(map(_mark_other_files, cases))
     for number, origin in origins.items():
         case = cases[number]
         if origin.classes:
-            source = _source(case, origin, masks, bool(config.mask_values))
-            found[number] = replace(case, streams={**case.streams, "mask": source}, model_labelled=origin.frames)
+            source = _make_predicted_source(case, origin, mask_plan, bool(config.mask_values))
+            updated[number] = replace(case, streams={**case.streams, "mask": source}, model_labelled=origin.frames)
             continue
-        if masks.values == (0, 255) and not config.mask_values:
+        if mask_plan.values == (0, 255) and not config.mask_values:
             source = replace(case.streams["mask"], values=(0, 1))
-            notes = case.notes if origin.frames else (*case.notes, _UNMARKED)
+            notes = case.notes if origin.frames else (*case.notes, _UNMARKED_WARNING)
             case = replace(case, streams={**case.streams, "mask": source}, notes=notes)
-        found[number] = replace(case, model_labelled=case.model_labelled or origin.frames)
-    return found, masks, predicted
+        updated[number] = replace(case, model_labelled=case.model_labelled or origin.frames)
+    return updated, mask_plan, predicted
 
 
 def _mark_other_files(case: Case) -> Case:
@@ -172,68 +186,81 @@ def _mark_other_files(case: Case) -> Case:
     if source is None or not isinstance(source.options, Layers):
         return mark_nifti_predictions(case)
     files = zip(source.paths, source.options.files, strict=True)
-    return replace(case, model_labelled=tuple(sorted({frame for path, (frame, _) in files if _head(path)})))
-
-
-def _objects(classes: Classes) -> Classes:
-    return classes[1:] or classes
-
-
-def _named(masks: MaskPlan, models: Sequence[Classes], config: MaskConfig, alone: bool) -> MaskPlan:
-    """Return the plan with the classes of these models; their number is given unless theirs are all the masks."""
-    names = tuple(dict.fromkeys(name for classes in models for name in _objects(classes)))
-    classes = models[0] if len(set(models)) == 1 else ("background", *names)
-    if alone and not config.mask_values and not config.mask_nonzero:
-        return plan(replace(config, classes=classes))
-    return replace(masks, classes=classes) if len(names) == len(_objects(masks.classes)) else masks
-
-
-def _table(case: Case, classes: Classes, masks: MaskPlan) -> tuple[int, ...]:
-    """Return the data set's class for each of a model's: by name, or else in order."""
-    theirs, ours = _objects(classes), _objects(masks.classes)
-    if masks.nonzero:
-        return (0, *(1 for _ in theirs))
-    if {*theirs} <= {*ours} or {*ours} <= {*theirs}:
-        return (0, *(ours.index(name) + 1 if name in ours else 0 for name in theirs))
-    if len(theirs) == len(ours) and all(
-        one == other or one not in ours for one, other in zip(theirs, ours, strict=True)
-    ):
-        return tuple(range(len(ours) + 1))
-    raise DataError(
-        f"The masks of case {case.case_id!r} were predicted for the classes {list(classes)}, but the data have "
-        f"{list(masks.classes)}. Set {quoted_setting('dataset.classes', classes)}, or dataset.mask_nonzero=true for "
-        "one class."
+    return replace(
+        case, model_labelled=tuple(sorted({frame for path, (frame, _) in files if _read_marked_classes(path)}))
     )
 
 
-def _source(case: Case, origin: _Origin, masks: MaskPlan, has_values: bool) -> Source:
+def _get_foreground(classes: Classes) -> Classes:
+    return classes[1:] or classes
+
+
+def _adopt_model_classes(
+    mask_plan: MaskPlan, models: Sequence[Classes], config: MaskConfig, are_all_predicted: bool
+) -> MaskPlan:
+    """Return the plan with the classes of these models. Their number may change only if all masks are predicted."""
+    names = tuple(dict.fromkeys(name for classes in models for name in _get_foreground(classes)))
+    classes = models[0] if len(set(models)) == 1 else ("background", *names)
+    if are_all_predicted and not config.mask_values and not config.mask_nonzero:
+        return plan(replace(config, classes=classes))
+    return replace(mask_plan, classes=classes) if len(names) == len(_get_foreground(mask_plan.classes)) else mask_plan
+
+
+def _map_model_classes(case: Case, classes: Classes, mask_plan: MaskPlan) -> tuple[int, ...]:
+    """Return the data set's class for each of a model's: by name, or else in order."""
+    model_names = _get_foreground(classes)
+    data_names = _get_foreground(mask_plan.classes)
+    if mask_plan.nonzero:
+        return (0, *(1 for _ in model_names))
+    if {*model_names} <= {*data_names} or {*data_names} <= {*model_names}:
+        return (0, *(data_names.index(name) + 1 if name in data_names else 0 for name in model_names))
+    if len(model_names) == len(data_names) and all(
+        model_name == data_name or model_name not in data_names
+        for model_name, data_name in zip(model_names, data_names, strict=True)
+    ):
+        return tuple(range(len(data_names) + 1))
+    raise DataError(
+        f"The masks of case {case.case_id!r} were predicted for the classes {list(classes)}, but the data have "
+        f"{list(mask_plan.classes)}. Set {quoted_setting('dataset.classes', classes)}, or dataset.mask_nonzero=true "
+        "for one class."
+    )
+
+
+def _make_predicted_source(case: Case, origin: _Origin, mask_plan: MaskPlan, has_values: bool) -> Source:
     """Return the stream of predicted masks; a plain one if that reads them all alike."""
-    source, table = case.streams["mask"], _table(case, origin.classes, masks)
-    count, corrected = len(_objects(masks.classes)) + 1, len(origin.frames) < case.mask_count
-    if count == 2 and all(table[1:]) and not (has_values and corrected):
+    source = case.streams["mask"]
+    table = _map_model_classes(case, origin.classes, mask_plan)
+    num_classes = len(_get_foreground(mask_plan.classes)) + 1
+    has_corrections = len(origin.frames) < case.mask_count
+    if num_classes == 2 and all(table[1:]) and not (has_values and has_corrections):
         return replace(source, values=(), nonzero=True)
-    numbers = replace(source, values=tuple(range(count)), nonzero=False, ignore=UNLABELLED)
-    if table == numbers.values and not corrected:
-        return numbers
-    drawn = replace(masks.source("frames", ()), nonzero=masks.nonzero or (count == 2 and not has_values))
-    return replace(numbers, reader=READER, options=Corrected(table, drawn, image_size(case.streams["video"])))
+    index_source = replace(source, values=tuple(range(num_classes)), nonzero=False, ignore=UNLABELLED)
+    if table == index_source.values and not has_corrections:
+        return index_source
+    manual_source = replace(
+        mask_plan.source("frames", ()), nonzero=mask_plan.nonzero or (num_classes == 2 and not has_values)
+    )
+    return replace(
+        index_source, reader=READER, options=Corrected(table, manual_source, image_size(case.streams["video"]))
+    )
 
 
-def _by_colour(path: str, raw: Array, count: int) -> Array | None:
+def _decode_colours(path: str, raw: Array, num_classes: int) -> Array | None:
     """Return the model's class of each pixel [H,W] by its colour; None if the file is grey or has other colours."""
-    colours = palette(count)
+    colours = palette(num_classes)
     if raw.ndim == 3:  # paint programs save colours, not their numbers
         mask = np.full(raw.shape[:2], UNLABELLED, np.uint8)
         for number, colour in enumerate(colours):
             mask[(raw == colour).all(-1)] = number
         return None if (mask == UNLABELLED).any() else mask
-    numbers, used = {colour.tobytes(): number for number, colour in enumerate(colours)}, class_colours(path)
-    if not used or not numbers.keys() >= set(used.values()):
+    index_by_colour = {colour.tobytes(): index for index, colour in enumerate(colours)}
+    file_colours = class_colours(path)
+    if not file_colours or not index_by_colour.keys() >= set(file_colours.values()):
         return None
     table = np.full(256, UNLABELLED, np.uint8)
-    table[list(used)] = [numbers[colour] for colour in used.values()]
-    looked_up: Array = table[raw]
-    return looked_up
+    table[list(file_colours)] = [index_by_colour[colour] for colour in file_colours.values()]
+    classes: Array = table[raw]
+    return classes
 
 
 def read_corrected(source: Source, frames: Sequence[int]) -> Array:
@@ -242,20 +269,20 @@ def read_corrected(source: Source, frames: Sequence[int]) -> Array:
     Raises:
         DataError: a file cannot be read, has another size, or holds a colour or value of no class.
     """
-    how: Corrected = source.options
+    options: Corrected = source.options
     table = np.full(256, UNLABELLED, np.uint8)
-    table[: len(how.table)] = how.table
-    masks = np.full((len(frames), *how.size), UNLABELLED, np.uint8)
-    for place, frame in enumerate(frames):
+    table[: len(options.table)] = options.table
+    masks = np.full((len(frames), *options.size), UNLABELLED, np.uint8)
+    for position, frame in enumerate(frames):
         if not (path := source.paths[frame]):
             continue
         raw = read_raw_mask(path)
-        mask = _by_colour(path, raw, len(how.table))
-        if mask is None and raw.ndim == 3 and not how.drawn.nonzero:
+        mask = _decode_colours(path, raw, len(options.table))
+        if mask is None and raw.ndim == 3 and not options.drawn.nonzero:
             raise DataError(
                 f"The mask {path} holds colours of no class. Correct it with the colours that it had, and with a "
                 "pencil: a brush blends them."
             )
-        classes = to_classes(raw, how.drawn, path) if mask is None else table[mask]
-        masks[place] = fit(classes, how.size, how.drawn, path, frame)
+        classes = to_classes(raw, options.drawn, path) if mask is None else table[mask]
+        masks[position] = fit(classes, options.size, options.drawn, path, frame)
     return masks

@@ -1,4 +1,4 @@
-"""Find the values in the masks of a data set, and the classes of a trained model that they stand for."""
+"""Infer the pixel values of a data set's masks and, for new data, map them to the classes of a trained model."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -16,72 +16,83 @@ from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.masks.joined_masks import is_declared_healthy
-from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, default_classes, plan, read_in_portions
+from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_default_classes, plan, read_mask_chunks
 from medvid_standard.datasets.masks.model_masks import READER as CORRECTED
 from medvid_standard.datasets.masks.model_masks import are_predicted
 from medvid_standard.formats import class_masks
 from medvid_standard.formats.placed_masks import SEGMENTS, Stack
 
 _WHITE = 255
-_MOST_CASES, _MOST_FRAMES, _ENOUGH_CASES = 500, 64, 8
+_MAX_SAMPLED_CASES = 500
+_MAX_SAMPLED_FRAMES = 64
+_ENOUGH_CASES = 8  # sampling stops after this many cases with an object
 
 
-def fit_to_model(cases: Sequence[Case], config: MaskConfig, new: NewData) -> tuple[list[Case], MaskConfig]:
-    """Return the cases and the settings with which their masks are read for a model. The user's settings stay."""
-    numbered = {case.case_id: case for case in cases if "mask" in case.streams and _is_numbered(case.streams["mask"])}
+def fit_to_model(cases: Sequence[Case], config: MaskConfig, new_data: NewData) -> tuple[list[Case], MaskConfig]:
+    """Return the cases and settings for reading masks as the classes of a trained model. Explicit settings are kept."""
+    numbered = {
+        case.case_id: case for case in cases if "mask" in case.streams and _has_unnamed_values(case.streams["mask"])
+    }
     if not numbered:  # the masks name their classes
-        merges = new.of_run.get("mask_nonzero") and not (config.classes or config.mask_values)
-        return list(cases), replace(config, **new.inherit("classes", "mask_nonzero")) if merges else config
-    usual = type(config)()
-    is_named = config.classes != usual.classes or bool(new.mapped & {*usual.classes} - {"background"})
-    if {*usual.classes} - {"background", "foreground"}:  # the layout says what its masks show, such as a nodule
-        is_named |= not _is_layout_of_run(config, new)
-    classes = config.classes if is_named else new.list_classes("segmentation")
-    chosen: dict[str, Any] = {}
-    if config.mask_values or (config.mask_nonzero and (len(classes) == 1 or not usual.mask_nonzero)):
-        chosen = new.inherit("mask_ignore") if new.of_run.get("mask_ignore") not in config.mask_values else {}
+        merges_classes = new_data.of_run.get("mask_nonzero") and not (config.classes or config.mask_values)
+        return list(cases), replace(config, **new_data.inherit("classes", "mask_nonzero")) if merges_classes else config
+    defaults = type(config)()
+    is_named = config.classes != defaults.classes or bool(new_data.mapped & {*defaults.classes} - {"background"})
+    if {*defaults.classes} - {"background", "foreground"}:  # the layout has class names of its own, such as nodule
+        is_named |= not _is_layout_of_run(config, new_data)
+    classes = config.classes if is_named else new_data.list_classes("segmentation")
+    overrides: dict[str, Any] = {}
+    if config.mask_values or (config.mask_nonzero and (len(classes) == 1 or not defaults.mask_nonzero)):
+        overrides = (
+            new_data.inherit("mask_ignore") if new_data.of_run.get("mask_ignore") not in config.mask_values else {}
+        )
     else:
-        chosen = _choose_values(_count_values(list(numbered.values())), max(2, len(classes)), config, new)
+        overrides = _choose_values(_count_values(list(numbered.values())), max(2, len(classes)), config, new_data)
     if not is_named:
-        count = max(2, len(chosen.get("mask_values", config.mask_values)))
-        chosen["classes"] = _name_classes(classes, count, usual.classes, new)
-    masks = plan(fitted := replace(config, **chosen))
-    if masks.values not in ((0, 1), (0, _WHITE)) or masks.ignore >= 0:  # plain binary masks leave no doubt
-        new.assumed.update({name: value for name, value in chosen.items() if value != getattr(config, name)})
-    return [_read_by(case, masks) if case.case_id in numbered else case for case in cases], fitted
+        num_values = max(2, len(overrides.get("mask_values", config.mask_values)))
+        overrides["classes"] = _name_classes(classes, num_values, defaults.classes, new_data)
+    fitted_config = replace(config, **overrides)
+    mask_plan = plan(fitted_config)
+    if mask_plan.values not in ((0, 1), (0, _WHITE)) or mask_plan.ignore >= 0:  # plain binary masks are unambiguous
+        new_data.assumed.update({name: value for name, value in overrides.items() if value != getattr(config, name)})
+    return [_apply_plan(case, mask_plan) if case.case_id in numbered else case for case in cases], fitted_config
 
 
-def adopt_only_value(cases: Sequence[Case], masks: MaskPlan) -> list[Case]:
-    """Read binary masks by the only value beside 0 that a sample of them holds. The reader refuses any other."""
-    drawn = [case for case in cases if case.mask_count and not is_declared_healthy(case)]
-    values, examples = set[int](), list[Case]()
-    for case in drawn[:: 1 + len(drawn) // _MOST_CASES]:
-        if not _is_numbered(case.streams["mask"]):
+def adopt_only_value(cases: Sequence[Case], mask_plan: MaskPlan) -> list[Case]:
+    """Use the only non-zero value in a sample of binary masks as the foreground value, if there is exactly one."""
+    annotated = [case for case in cases if case.mask_count and not is_declared_healthy(case)]
+    values: set[int] = set()
+    examples: list[Case] = []
+    for case in annotated[:: 1 + len(annotated) // _MAX_SAMPLED_CASES]:
+        if not _has_unnamed_values(case.streams["mask"]):
             continue
         frames = case.labelled or range(case.frames)
-        sample = replace(case, labelled=tuple(frames[:: 1 + len(frames) // _MOST_FRAMES]))
+        sample = replace(case, labelled=tuple(frames[:: 1 + len(frames) // _MAX_SAMPLED_FRAMES]))
         counts = _count_values([sample])
-        if counts[0] and (found := set(np.flatnonzero(counts).tolist()) - {0, masks.ignore}):
-            values |= found
+        if counts[0] and (sample_values := set(np.flatnonzero(counts).tolist()) - {0, mask_plan.ignore}):
+            values |= sample_values
             examples.append(sample)
-        if masks.values[1] in values or len(examples) == _ENOUGH_CASES:
+        if mask_plan.values[1] in values or len(examples) == _ENOUGH_CASES:
             break
-    if len(values) != 1 or masks.values[1] in values:
+    if len(values) != 1 or mask_plan.values[1] in values:
         return list(cases)
-    if max(values) >= LEAST_WHITE and not Content.of(examples[0], [masks.output()]).problem:
-        return list(cases)  # the value passes for white
-    masks = replace(masks, values=(0, *values))
-    return [_read_by(case, masks) if case.mask_count and _is_numbered(case.streams["mask"]) else case for case in cases]
+    if max(values) >= LEAST_WHITE and not Content.of(examples[0], [mask_plan.output()]).problem:
+        return list(cases)  # the reader already treats this value as white
+    mask_plan = replace(mask_plan, values=(0, *values))
+    return [
+        _apply_plan(case, mask_plan) if case.mask_count and _has_unnamed_values(case.streams["mask"]) else case
+        for case in cases
+    ]
 
 
-def _is_layout_of_run(config: MaskConfig, new: NewData) -> bool:
+def _is_layout_of_run(config: MaskConfig, new_data: NewData) -> bool:
     return any(
-        spec.name == new.layout and resolve(spec.config) is type(config) for spec in registry().specs(DatasetSpec)
+        spec.name == new_data.layout and resolve(spec.config) is type(config) for spec in registry().specs(DatasetSpec)
     )
 
 
-def _is_numbered(source: Source) -> bool:
-    """Whether masks hold values that say nothing about their classes."""
+def _has_unnamed_values(source: Source) -> bool:
+    """Return whether masks hold raw values only, without class names as in Segmentations or predictions."""
     is_predicted = source.reader == "frames" and are_predicted(source.paths)
     return source.reader not in (SEGMENTS, CORRECTED, class_masks.READER) and not is_predicted
 
@@ -95,63 +106,82 @@ def _count_values(cases: Sequence[Case]) -> Array:
         if isinstance(stack := source.options, Stack):
             source = replace(source, options=replace(stack, stored=replace(stack.stored, **as_stored)))
         with suppress(DataError):
-            for _, masks in read_in_portions(case, source):
+            for _, masks in read_mask_chunks(case, source):
                 counts += np.bincount(masks.ravel(), minlength=len(counts))
     return counts
 
 
-def _choose_values(counts: Array, classes: int, config: MaskConfig, new: NewData) -> dict[str, Any]:
-    """Return the settings for the values that were found, given the number of classes with the background."""
-    found = {int(value) for value in np.flatnonzero(counts)} - {0}
-    of_run = tuple(new.of_run.get("mask_values", ()))
-    if len(of_run) != classes or (of_run[0] != 0 and 2 * counts[0] > counts.sum()):  # here the background is black
-        of_run = ()
-    ignore = new.of_run.get("mask_ignore", config.mask_ignore)
-    is_white_drawn = found == {_WHITE} or max(found - {_WHITE, *of_run}, default=0) >= LEAST_WHITE
-    if ignore in of_run or (ignore == _WHITE and is_white_drawn and config.mask_ignore == type(config).mask_ignore):
+def _choose_values(counts: Array, num_classes: int, config: MaskConfig, new_data: NewData) -> dict[str, Any]:
+    """Return the mask settings that fit a histogram of pixel values. ``num_classes`` includes the background."""
+    present = {int(value) for value in np.flatnonzero(counts)} - {0}
+    run_values = tuple(new_data.of_run.get("mask_values", ()))
+    if len(run_values) != num_classes or (
+        run_values[0] != 0 and 2 * counts[0] > counts.sum()
+    ):  # here the background is black
+        run_values = ()
+    ignore = new_data.of_run.get("mask_ignore", config.mask_ignore)
+    is_white_object = present == {_WHITE} or max(present - {_WHITE, *run_values}, default=0) >= LEAST_WHITE
+    if ignore in run_values or (
+        ignore == _WHITE and is_white_object and config.mask_ignore == type(config).mask_ignore
+    ):
         ignore = -1
-    objects = sorted(found - {ignore})
+    objects = sorted(present - {ignore})
     largest = max(objects, default=0)
-    if classes == 2 and not of_run and new.of_run.get("mask_nonzero"):
+    if num_classes == 2 and not run_values and new_data.of_run.get("mask_nonzero"):
         return {"mask_nonzero": True, "mask_ignore": ignore}
-    if of_run and {*objects} <= {*of_run}:
-        values = of_run
-    elif largest < classes:  # class numbers, of which any may be missing
-        values = tuple(range(classes))
-    elif len(objects) == classes - 1 and (found.isdisjoint(of_run or range(classes)) or new.layout == "vos"):
+    if run_values and {*objects} <= {*run_values}:
+        values = run_values
+    elif largest < num_classes:  # class numbers, of which any may be missing
+        values = tuple(range(num_classes))
+    elif len(objects) == num_classes - 1 and (
+        present.isdisjoint(run_values or range(num_classes)) or new_data.layout == "vos"
+    ):
         values = (0, *objects)  # other values in rising order, which is also how the layout vos has read them
-        is_scaled = np.ptp(np.diff(values)) <= 1 and of_run == tuple(sorted(of_run))
-        if not is_scaled and new.layout != "vos":
+        is_scaled = np.ptp(np.diff(values)) <= 1 and run_values == tuple(sorted(run_values))
+        if not is_scaled and new_data.layout != "vos":
             raise DataError(
                 f"The masks hold the values {list(values)}, which do not say which class each is. Give them in the "
                 "order of the model's classes, background first, with dataset.mask_values=[…]."
             )
     elif largest < LEAST_WHITE:  # numbers beyond those of the model
-        known = of_run if {*of_run} & {*objects} else range(classes)
-        values = (*known, *(value for value in objects if value not in known))
-    elif classes == 2 or objects == [_WHITE]:  # black and white, perhaps with grey edges
-        values = of_run if classes == 2 and max(of_run, default=0) >= largest else (0, _WHITE)
-    else:  # the reader names each mask with other values, and says what to set
-        values = of_run or tuple(range(classes))
+        model_values = run_values if {*run_values} & {*objects} else range(num_classes)
+        values = (*model_values, *(value for value in objects if value not in model_values))
+    elif num_classes == 2 or objects == [_WHITE]:  # black and white, perhaps with grey edges
+        values = run_values if num_classes == 2 and max(run_values, default=0) >= largest else (0, _WHITE)
+    else:  # the reader will report each mask with other values, with advice
+        values = run_values or tuple(range(num_classes))
     return {"mask_values": values, "mask_nonzero": False, "mask_ignore": -1 if ignore in values else ignore}
 
 
-def _name_classes(of_model: tuple[str, ...], count: int, of_layout: tuple[str, ...], new: NewData) -> tuple[str, ...]:
-    """Return the model's names for so many values, unless these cannot be its classes or a rule uses their own."""
-    own = of_layout if of_layout and max(2, len(of_layout)) == count else default_classes(count - 1, "foreground")
-    if count == 2 and "class1" in new.mapped - {*of_model}:  # as the layout vos calls a single class
+def _name_classes(
+    model_classes: tuple[str, ...], num_values: int, layout_classes: tuple[str, ...], new_data: NewData
+) -> tuple[str, ...]:
+    """Return class names for the mask values: the model's, or else the layout's or the default ones.
+
+    The model's are not used if their number does not fit, or if a rule that maps classes refers to the other names.
+    """
+    default_names = (
+        layout_classes
+        if layout_classes and max(2, len(layout_classes)) == num_values
+        else make_default_classes(num_values - 1, "foreground")
+    )
+    if num_values == 2 and "class1" in new_data.mapped - {*model_classes}:  # as the layout vos calls a single class
         return ("class1",)
-    if count < len(of_model) or len(of_model) == 1 < count - 1 or new.mapped & ({*own} - {*of_model}):
-        return own
-    return (*of_model, *(f"class{number}" for number in range(max(2, len(of_model)), count)))
+    if (
+        num_values < len(model_classes)
+        or len(model_classes) == 1 < num_values - 1
+        or new_data.mapped & ({*default_names} - {*model_classes})
+    ):
+        return default_names
+    return (*model_classes, *(f"class{number}" for number in range(max(2, len(model_classes)), num_values)))
 
 
-def _read_by(case: Case, masks: MaskPlan) -> Case:
+def _apply_plan(case: Case, mask_plan: MaskPlan) -> Case:
     """Return a case whose masks are read by another plan."""
     source = case.streams["mask"]
     if isinstance(stack := source.options, Stack):
-        stack = replace(stack, stored=masks.source(stack.stored.reader, ()))
-        source = replace(source, values=tuple(range(max(2, len(masks.classes)))), options=stack)
+        stack = replace(stack, stored=mask_plan.source(stack.stored.reader, ()))
+        source = replace(source, values=tuple(range(max(2, len(mask_plan.classes)))), options=stack)
     else:
-        source = masks.source(source.reader, source.paths)
+        source = mask_plan.source(source.reader, source.paths)
     return replace(case, streams={**case.streams, "mask": source})

@@ -18,7 +18,7 @@ from medvid_core.io.json import read_json
 from medvid_standard.formats import nifti
 
 NIFTI_MARK = b"model-labelled masks"
-"""The description in the header. A comment that begins with it has the `checksum_frames` of the masks as written."""
+"""The description in the NIfTI header. A comment that begins with it holds the original `checksum_frames`."""
 
 ANNOTATE_MARK = "medvid-annotate"
 """The keyword of a PNG file's text that holds the checksum of its pixels as written."""
@@ -30,7 +30,7 @@ def checksum_frames(volume: Array, frames: int) -> list[bytes]:
 
 
 def mark_nifti_predictions(case: Case) -> Case:
-    """Return a case that knows which of its masks are in a NIfTI file of ``predict``, and have not been corrected."""
+    """Return the case with ``model_labelled`` set to the uncorrected frames of NIfTI masks from ``predict``."""
     paths = case.streams["mask"].paths if "mask" in case.streams else ()
     if len(paths) == case.frames:
         frames = tuple(frame for frame, path in enumerate(paths) if _recall_unchanged(path, 1))
@@ -39,31 +39,32 @@ def mark_nifti_predictions(case: Case) -> Case:
     return replace(case, model_labelled=tuple(filter(case.is_labelled, frames))) if frames else case
 
 
-def _recall_unchanged(path: str, frames: int) -> tuple[int, ...]:
+def _recall_unchanged(path: str, num_frames: int) -> tuple[int, ...]:
+    """Return `_find_unchanged` for a NIfTI file, through the cache of file information."""
     if not path.lower().endswith((".nii", ".nii.gz")):
         return ()
-    learn = functools.partial(_find_unchanged, path, frames)
-    return recall(f"predicted of {frames}", FileVersion.of(path), tuple[int, ...], learn)
+    compute = functools.partial(_find_unchanged, path, num_frames)
+    return recall(f"predicted of {num_frames}", FileVersion.of(path), tuple[int, ...], compute)
 
 
-def _find_unchanged(path: str, frames: int) -> tuple[int, ...]:
-    """Return the frames that are as they were written; all of a marked file whose corrections cannot be told."""
+def _find_unchanged(path: str, num_frames: int) -> tuple[int, ...]:
+    """Return the frames that still match their checksums; all frames of a marked file without usable checksums."""
     description, comments = nifti.read_texts(path)
-    written = next((text[len(NIFTI_MARK) :].split() for text in comments if text.startswith(NIFTI_MARK)), [])
-    if len(written) == frames:
+    stored_checksums = next((text[len(NIFTI_MARK) :].split() for text in comments if text.startswith(NIFTI_MARK)), [])
+    if len(stored_checksums) == num_frames:
         import nibabel  # listing other data does not need it
 
         image: Any = nibabel.load(path)
         with suppress(OSError, EOFError, ValueError, zlib.error):  # the reader of the masks reports damage
-            found = checksum_frames(np.asarray(image.dataobj), frames)
-            return tuple(frame for frame in range(frames) if found[frame] == written[frame])
-    return tuple(range(frames)) if written or description == NIFTI_MARK else ()
+            checksums = checksum_frames(np.asarray(image.dataobj), num_frames)
+            return tuple(frame for frame in range(num_frames) if checksums[frame] == stored_checksums[frame])
+    return tuple(range(num_frames)) if stored_checksums or description == NIFTI_MARK else ()
 
 
 def is_propagated(path: str) -> bool:
-    """Whether ``annotate`` wrote a mask, nobody has changed it, and no record beside it says that it was drawn."""
+    """Return whether a mask was propagated by ``annotate``: it is unchanged, and not recorded as manual."""
     with suppress(OSError, ValueError), Image.open(path) as image:
         if image.info.get(ANNOTATE_MARK) == f"{zlib.crc32(image.tobytes()):08x}":
-            drawn = read_json(Path(path).with_name("record.json")).get("drawn", ())
-            return Path(path).stem not in (f"{frame:06d}" for frame in drawn)
+            manual_frames = read_json(Path(path).with_name("record.json")).get("drawn", ())
+            return Path(path).stem not in (f"{frame:06d}" for frame in manual_frames)
     return False

@@ -1,9 +1,15 @@
-"""From what people mark in time to the labels of frames.
+"""Convert temporal annotations, from manifest cells or from tools such as BORIS and ELAN, into per-frame labels.
 
 ```
-a file  →  a table  →  tracks of spans  →  marks on frames  →  outputs and targets
-           `files`     `forms`             `marks`             `outputs`, with `unmarked`
+a file  →  an event table  →  tracks of spans  →  marks on frames  →  outputs and targets
+           `files`            `forms`             `marks`             `outputs`, with `unmarked`
 ```
 
-`medvid_standard.datasets.manifest_parts.frame_column` takes the cases of a manifest along this way.
+- A *span* is a labelled interval as it was written, in frames, seconds or timecodes.
+- A *track* is a list of spans of one kind and one tier. A tier is a layer of annotation, as in ELAN.
+- A *mark* is a span that has been converted to the frame indices of one video.
+- A *bout* is one continuous occurrence of a behaviour, and an *instant* is an event without duration.
+- A *slip* is an overlap or a gap of one or two frames, which is treated as imprecision.
+
+`medvid_standard.datasets.manifest_parts.frame_column` runs these steps for the cases of a manifest.
 """

@@ -1,6 +1,7 @@
 """The ``segments.csv`` of a prediction as frame labels, after a user has corrected it.
 
-A row gives its borders both in frames and in seconds. Its cell ``as_predicted`` tells which of them were changed.
+A row gives its borders both in frames and in seconds. Its cell ``as_predicted`` holds the original values, which shows
+which of them the user has changed.
 """
 
 import bisect
@@ -31,15 +32,15 @@ class _Row(NamedTuple):
 
 
 def read_corrected_segments(
-    table: Table, count: int, get_times: Callable[[], Sequence[float]], notes: list[Note], kind: Kind
+    table: Table, num_frames: int, get_times: Callable[[], Sequence[float]], notes: list[Note], kind: Kind
 ) -> list[tuple[int, int, int]]:
     """Return the row, the first frame and the last frame of each labelled range; the ranges do not overlap.
 
     Args:
-        table: the rows of one output, whose column of classes goes by the name ``label``.
-        count: the number of the video's frames.
+        table: the rows of one output, whose column of classes is mapped to ``label``.
+        num_frames: the number of the video's frames.
         get_times: returns when each frame begins and when the last one ends, in seconds.
-        notes: receives what the user should know.
+        notes: receives warnings for the user.
         kind: what the rows are. An instant moves as a whole with its start.
 
     Raises:
@@ -47,15 +48,17 @@ def read_corrected_segments(
     """
     keys = {header: key for key, header in table.found.items()}
     columns = {name: table.column(keys.get(name, name)) for name in (*BORDERS, "duration_s")}
-    values = {name: each.seconds() if name.endswith("_s") else each.numbers() for name, each in columns.items()}
-    labels, originals, rows = table.column("label").texts, table.column("as_predicted").texts, []
+    values = {name: column.seconds() if name.endswith("_s") else column.numbers() for name, column in columns.items()}
+    labels = table.column("label").texts
+    originals = table.column("as_predicted").texts
+    rows = []
     for number in labels:
         cells = {name: column[number] for name, column in values.items() if number in column}
         try:
-            rows.append(_Row(number, *_read_row(cells, originals.get(number, ""), count, get_times, kind)))
+            rows.append(_Row(number, *_read_row(cells, originals.get(number, ""), num_frames, get_times, kind)))
         except DataError as error:
             raise DataError(f"{table.path}, row {number}: {error}") from error
-    owners = np.full(count, -1)
+    owners = np.full(num_frames, -1)  # the row that labels each frame; shorter rows are painted over longer ones
     rows.sort(key=lambda row: -len(row.frames))
     for number, frames, _ in rows:
         owners[frames.start : frames.stop] = number
@@ -78,38 +81,46 @@ def read_corrected_segments(
 
 
 def _read_row(
-    cells: Cells, text: str, count: int, get_times: Callable[[], Sequence[float]], kind: Kind
+    cells: Cells, text: str, num_frames: int, get_times: Callable[[], Sequence[float]], kind: Kind
 ) -> tuple[range, range]:
     """Return the frames that a row has now, and those that it was predicted with."""
     match = _AS_PREDICTED.fullmatch(text)
     if text and not match:
         raise DataError("as_predicted was changed. Restore or empty this cell, and correct the other columns.")
-    original = {name: float(each) for name, each in zip(BORDERS, match.groups() if match else (), strict=False) if each}
+    original = {
+        name: float(value) for name, value in zip(BORDERS, match.groups() if match else (), strict=False) if value
+    }
     predicted = range(int(match[1]), int(match[2]) + 1) if match else range(0)
     if "end_s" in original:
         original["duration_s"] = original["end_s"] - original["start_s"]
     changed = {name: value for name, value in cells.items() if abs(value - original.get(name, np.inf)) > ROUNDING_S}
     if "start_s" in original and changed.keys() & {"start_s", "end_s"}:
-        _check_clock(original, get_times())
+        _check_frame_rate(original, get_times())
     cells = {**original, **cells}
     first = _find_border("start", cells, changed, get_times)
     after = first + 1 if kind == "instant" else _find_border("end", cells, changed, get_times)
     if kind == "instant" and changed and not changed.keys() & {"start_frame", "start_s"}:
         raise DataError("an instant has only one time. Correct start_s or start_frame.")
-    if not 0 <= first < after <= count:
+    if not 0 <= first < after <= num_frames:
         raise DataError(
-            f"the segment runs from frame {first} to {after - 1}, and the video has frames 0 to {count - 1}. Let it "
-            "start before it ends, and within the video."
+            f"the segment runs from frame {first} to {after - 1}, and the video has frames 0 to {num_frames - 1}. Let "
+            "it start before it ends, and within the video."
         )
     if "duration_s" in changed and kind != "instant":
-        stated = cells.get("end_s", np.inf) - cells.get("start_s", 0)
-        if min(abs(changed["duration_s"] - each) for each in (stated, get_times()[after] - get_times()[first])) > 0.01:
+        stated_duration = cells.get("end_s", np.inf) - cells.get("start_s", 0)
+        if (
+            min(
+                abs(changed["duration_s"] - duration)
+                for duration in (stated_duration, get_times()[after] - get_times()[first])
+            )
+            > 0.01
+        ):
             raise DataError("duration_s does not fit the start and the end. Correct end_s, and empty duration_s.")
     return range(first, after), predicted
 
 
-def _check_clock(original: Cells, times: Sequence[float]) -> None:
-    """Refuse corrected seconds if they were read off another clock than the video has now."""
+def _check_frame_rate(original: Cells, times: Sequence[float]) -> None:
+    """Reject corrected seconds if the prediction was made at another frame rate than the video has now."""
     frame = min(int(original["end_frame"]) + 1, len(times) - 1)
     if abs(times[frame] - original["end_s"]) > max(OVERRUN_S, times[frame] - times[frame - 1]):
         raise DataError(
@@ -119,21 +130,25 @@ def _check_clock(original: Cells, times: Sequence[float]) -> None:
 
 
 def _find_border(side: str, cells: Cells, changed: Cells, get_times: Callable[[], Sequence[float]]) -> int:
-    """Return the frame that begins at the ``start`` or at the ``end`` of a row."""
-    in_frames, in_seconds = f"{side}_frame", f"{side}_s"
-    frame = cells.get(in_frames, np.nan) + (side == "end")
-    if in_seconds in changed:
-        times, time = get_times(), changed[in_seconds]
+    """Return the first frame of a row (``side`` is "start"), or the frame after its last (``side`` is "end")."""
+    frame_column = f"{side}_frame"
+    seconds_column = f"{side}_s"
+    frame = cells.get(frame_column, np.nan)
+    if side == "end":
+        frame += 1
+    if seconds_column in changed:
+        times = get_times()
+        time = changed[seconds_column]
         if not 0 <= time <= times[-1] + OVERRUN_S:
             raise DataError(
-                f"{in_seconds} is {time:g} s, but the video lasts {times[-1]:.6g} s. Write seconds, or a time with its "
-                "hours, such as 0:01:30."
+                f"{seconds_column} is {time:g} s, but the video lasts {times[-1]:.6g} s. Write seconds, or a time with "
+                "its hours, such as 0:01:30."
             )
         timed_frame = bisect.bisect_left(times, time - ROUNDING_S, hi=len(times) - 1)
-        if in_frames not in changed:
+        if frame_column not in changed:
             return timed_frame
         if abs(timed_frame - frame) > 1:
-            raise DataError(f"{in_seconds} and {in_frames} disagree. Empty the cell that is wrong.")
+            raise DataError(f"{seconds_column} and {frame_column} disagree. Empty the cell that is wrong.")
     if not float(frame).is_integer():
-        raise DataError(f"the segment has no valid {side}. Give {in_seconds}, or a whole number as {in_frames}.")
+        raise DataError(f"the segment has no valid {side}. Give {seconds_column}, or a whole number as {frame_column}.")
     return int(frame)

@@ -1,4 +1,7 @@
-"""Open a table of time, with or without a header, so that its columns go by the names in `COLUMNS`."""
+"""Open an event table, with or without a header, and map its columns to the standard names in `COLUMNS`.
+
+An event table (or time table) has one row per labelled frame, moment or interval.
+"""
 
 import itertools
 import re
@@ -21,16 +24,18 @@ ELAN_TIME = re.compile(r"(begin.time|end.time|duration)\W.*(ms|msec|pal|ntsc)|fi
 """The columns of ELAN's export that are no tiers."""
 
 _TIME = re.compile(r"\d+([:;]\d\d)*([.,]\d+)?")
-_ENDINGS = ("frame", "", "time", "s", "sec", "seconds", "ms", "time ss.msec", "time hh:mm:ss.ms", "time msec")
+_TIME_SUFFIXES = ("frame", "", "time", "s", "sec", "seconds", "ms", "time ss.msec", "time hh:mm:ss.ms", "time msec")
 COLUMNS: dict[str, Sequence[str]] = {
     "label": (
         *("frame_label", "phase", "class", "step", "action", "activity", "behavior", "annotation"),
         *("behaviour", "event", "trial_type"),
     ),
     "frame": FRAME_COLUMN,
-    "start": [f"{word} {end}".strip() for end in _ENDINGS for word in ("start", "first", "from", "begin", "onset")]
+    "start": [
+        f"{word} {end}".strip() for end in _TIME_SUFFIXES for word in ("start", "first", "from", "begin", "onset")
+    ]
     + ["frame_start", "time_start", "start_timestamp"],
-    "end": [f"{word} {end}".strip() for end in _ENDINGS for word in ("end", "last", "to", "stop", "offset")]
+    "end": [f"{word} {end}".strip() for end in _TIME_SUFFIXES for word in ("end", "last", "to", "stop", "offset")]
     + ["frame_end", "time_end", "end_timestamp", "stop_timestamp"],
     "time": ("timestamp", "timecode", "time_s", "seconds", "second", "time_ms"),
     "start_time": ("start_s", "start_sec", "start_seconds", "start_ms", "start_timestamp", "time_start"),
@@ -45,27 +50,27 @@ COLUMNS: dict[str, Sequence[str]] = {
     "time offset": (),
     "fps": ("fps (frame/s)",),
 }
-_NO_HEADER = (
+_NO_HEADER_ERROR = (
     "has no header, and its columns and their unit cannot be told. Add a first line with names such as frame and "
     "label, or start_frame, end_frame and label. For times, write start_s and end_s, or start_ms and end_ms."
 )
 _TIME_NAMES = [name for key in ("frame", "start", "time") for name in (key, *COLUMNS[key])]
-_TOP = 50  # lines among which the header is sought
+_MAX_HEADER_SEARCH_LINES = 50  # lines among which the header is sought
 
 
-def names_table(text: str) -> bool:
-    """Whether a cell of ``frame_labels`` holds the path of a table."""
+def is_table_path(text: str) -> bool:
+    """Return whether a cell of ``frame_labels`` holds the path of a table."""
     return is_table(Path(text)) and not re.match(r"\d[^/\\]*:", text)
 
 
-def find_time_columns(found: Collection[str]) -> tuple[str, ...]:
-    """Return those of some columns that say when a row happens."""
-    forms = ("frame",), ("start", "end"), ("time",), ("start", "duration"), ("start",)
-    return next((keys for keys in forms if all(key in found for key in keys)), ())
+def find_time_columns(columns: Collection[str]) -> tuple[str, ...]:
+    """Return the columns that specify when an event happens: the first complete combination, or none."""
+    combinations = ("frame",), ("start", "end"), ("time",), ("start", "duration"), ("start",)
+    return next((keys for keys in combinations if all(key in columns for key in keys)), ())
 
 
 def group_rows[AnyTable: Table](table: AnyTable, column: str) -> dict[str, AnyTable]:
-    """Divide a table by the cells of a column. If it lacks the column, all rows go by the empty text."""
+    """Group the rows of a table by the cells of a column. If it lacks the column, all rows have the key ""."""
     groups: dict[str, list[tuple[int, dict[str, str]]]] = {}
     for number, cells in table.rows:
         groups.setdefault(cells.get(column, ""), []).append((number, cells))
@@ -73,8 +78,8 @@ def group_rows[AnyTable: Table](table: AnyTable, column: str) -> dict[str, AnyTa
 
 
 def open_time_table(path: Path) -> Table:
-    """Read a table of time. DataError: it cannot be read, or its columns cannot be told."""
-    lines = read_lines(path, {"time": _TIME_NAMES}, [])[:_TOP]
+    """Read an event table. Raises `DataError` if it is unreadable, or its columns cannot be identified."""
+    lines = read_lines(path, {"time": _TIME_NAMES}, [])[:_MAX_HEADER_SEARCH_LINES]
     header = _find_header(lines)
     if not header and (table := _open_without_header(path)):
         return table
@@ -93,13 +98,13 @@ def open_time_table(path: Path) -> Table:
 
 def _find_header(lines: Sequence[Line]) -> list[str]:
     """Return the widest line without numbers that names a column of time, if other lines hold numbers."""
-    words = [cells for _, cells in lines if not any(map(_TIME.fullmatch, cells))]
-    headers = [cells for cells in words if Header(cells).matches(_TIME_NAMES) and len(words) < len(lines)]
+    text_lines = [cells for _, cells in lines if not any(map(_TIME.fullmatch, cells))]
+    headers = [cells for cells in text_lines if Header(cells).matches(_TIME_NAMES) and len(text_lines) < len(lines)]
     return max(headers, key=lambda cells: sum(map(bool, cells)), default=[])
 
 
 def _choose_columns(header: Sequence[str]) -> dict[str, Sequence[str]]:
-    """Return the names of each column, the best first. ELAN's tiers and BORIS's variables may have any name."""
+    """Return the accepted names of each column, the best first. ELAN's tiers and BORIS's variables have any name."""
     columns: dict[str, Sequence[str]] = {key: (key, *names) for key, names in COLUMNS.items()}
     find = Header(header).matches
     if any(map(ELAN_TIME.match, find(columns["start"]))) and not find(["tier", "label"]):
@@ -110,44 +115,49 @@ def _choose_columns(header: Sequence[str]) -> dict[str, Sequence[str]]:
 
 
 def _open_without_header(path: Path) -> Table | None:
+    """Read ELAN's export without a header, or one label per line; None for any other file."""
     notes: list[Note] = []
     lines = read_lines(path, {}, notes)
-    for separator in "\t;" if lines and path.suffix.lower() in (".csv", ".tsv", ".txt") else "":
-        if "".join(lines[-1][1]).count(separator) > 1:  # decimal commas were taken for separators
-            lines = split_lines(path, decode(path, path.read_bytes(), []), separator)
+    if lines and path.suffix.lower() in (".csv", ".tsv", ".txt"):
+        for separator in "\t;":
+            if "".join(lines[-1][1]).count(separator) > 1:  # decimal commas were mistaken for separators
+                lines = split_lines(path, decode(path, path.read_bytes(), []), separator)
     wide = [(number, cells) for number, cells in lines if sum(map(bool, cells)) > 2]
     if wide and all(any(map(_TIME.fullmatch, cells)) for _, cells in wide):
-        return _name_columns(path, wide, notes)
-    return _read_lines(path, lines, notes) if lines and not any(any(cells[1:]) for _, cells in lines) else None
+        return _read_headerless_elan(path, wide, notes)
+    return _read_label_lines(path, lines, notes) if lines and not any(any(cells[1:]) for _, cells in lines) else None
 
 
-def _read_lines(path: Path, lines: Sequence[Line], notes: list[Note]) -> Table:
+def _read_label_lines(path: Path, lines: Sequence[Line], notes: list[Note]) -> Table:
     """Read one label on each line, as MS-TCN does. An empty line is a frame too."""
     if len({cells[0] for _, cells in lines if re.match(r"[\d.:-]+ ", cells[0])}) == len(lines):
-        raise DataError(f"{path} {_NO_HEADER}")  # spaces separate the labels from their frames
+        raise DataError(f"{path} {_NO_HEADER_ERROR}")  # spaces separate the labels from their frames
     labels = {number: cells[0] for number, cells in lines if cells[0] not in UNKNOWN}
     number, (first, *_) = lines[0]
     is_header = Header([first]).matches(["label", *COLUMNS["label"]]) and list(labels.values()).count(first) == 1
     numbers = range(number + 1 if is_header else 1, lines[-1][0] + 1)
-    return Table(path, ["label"], {"label": "label"}, [(n, {"label": labels.get(n, "")}) for n in numbers], notes)
+    return Table(path, ["label"], {"label": "label"}, [(row, {"label": labels.get(row, "")}) for row in numbers], notes)
 
 
-def _name_columns(path: Path, lines: Sequence[Line], notes: list[Note]) -> Table:
+def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note]) -> Table:
     """Read ELAN's rows without a header: tier, participant, begin, end, duration, annotation, and file.
 
     All but begin, end and annotation are optional, and each time may stand in several formats.
     """
     columns = list(itertools.zip_longest(*(cells for _, cells in lines), fillvalue=""))
-    last = max(place for place, column in enumerate(columns) if not column[0].endswith(".eaf"))
-    times = [place for place, column in enumerate(columns[:last]) if all(map(_TIME.fullmatch, column))]
-    clocks = [place for place in times if columns[place][0].count(":") in (1, 2)]
+    last = max(position for position, column in enumerate(columns) if not column[0].endswith(".eaf"))
+    times = [position for position, column in enumerate(columns[:last]) if all(map(_TIME.fullmatch, column))]
+    clocks = [position for position in times if columns[position][0].count(":") in (1, 2)]
     borders = clocks or times
     if len(borders) not in (2, 3) or borders[0] > 2 or all(map(str.isdecimal, columns[borders[0]])):
-        raise DataError(f"{path} {_NO_HEADER}")
-    places = dict(zip(("tier", "subject"), range(borders[0]), strict=False))
-    places |= {"start": borders[0], "end": borders[1], "label": min(2 * borders[-1] - borders[-2], last)}
+        raise DataError(f"{path} {_NO_HEADER_ERROR}")
+    positions = dict(zip(("tier", "subject"), range(borders[0]), strict=False))
+    positions |= {"start": borders[0], "end": borders[1], "label": min(2 * borders[-1] - borders[-2], last)}
     if columns[-1][0].endswith(".eaf"):
-        places["video"] = len(columns) - 1
-    rows = [(line[0], {name: columns[place][k] for name, place in places.items()}) for k, line in enumerate(lines)]
-    found = {name: name for name in places} | {"start": "start_s", "end": "end_s"}
-    return Table(path, list(found.values()), found, rows, notes)
+        positions["video"] = len(columns) - 1
+    rows = [
+        (number, {name: columns[position][index] for name, position in positions.items()})
+        for index, (number, _) in enumerate(lines)
+    ]
+    header_by_key = {name: name for name in positions} | {"start": "start_s", "end": "end_s"}
+    return Table(path, list(header_by_key.values()), header_by_key, rows, notes)

@@ -1,4 +1,4 @@
-"""Read a cell, or the rows of a table of time in any of its forms, as tracks of spans."""
+"""Parse a manifest cell, or an event table in any of its formats, into tracks of labelled intervals (spans)."""
 
 import functools
 import re
@@ -23,11 +23,11 @@ from medvid_standard.datasets.manifest_parts.events.files import (
 from medvid_standard.datasets.manifest_parts.events.marks import BACKGROUND, UNKNOWN, Kind, Track, list_times
 from medvid_standard.datasets.manifest_parts.events.outputs import FRAME_LABEL, INSTANT, name_output
 from medvid_standard.datasets.manifest_parts.events.spans import (
-    Place,
     Span,
     Timecode,
-    frames_in,
-    spans_in_cell,
+    TimePoint,
+    parse_spans,
+    read_frame_numbers,
 )
 from medvid_standard.tables import Table, TableColumn, column_key
 from medvid_standard.tables.columns import rows_named, split_header
@@ -35,29 +35,29 @@ from medvid_standard.tables.numbers import parse
 from medvid_standard.tables.spellings import is_error
 
 _FLAGS = dict.fromkeys(("0", "false", "no", "falsch"), False) | dict.fromkeys(("1", "true", "yes", "wahr", "x"), True)
-_STARTS = ("start", "begin", "onset", "state start")
-_STOPS = ("stop", "end", "offset", "state stop")
-_POINTS = ("point", "point event", "state point")
-_STATUSES = {*_STARTS, *_STOPS, *_POINTS, "state"}
+_START_STATUSES = ("start", "begin", "onset", "state start")
+_STOP_STATUSES = ("stop", "end", "offset", "state stop")
+_POINT_STATUSES = ("point", "point event", "state point")
+_STATUSES = {*_START_STATUSES, *_STOP_STATUSES, *_POINT_STATUSES, "state"}
 
 
 @dataclass(frozen=True)
 class TimeTable(Table):
-    """A table of time with what all its rows show together. The rows of one video or observer keep these decisions.
+    """An event table, with its format as inferred from all rows. Subsets for one video or observer inherit it.
 
     Attributes:
-        places: for each column that says when rows happen, the frame or the time of each row.
-        status: the column that says START, STOP or the like, if any.
-        actions: the columns of 0 and 1, each with whether it has zeros.
+        time_points: for each time column, such as start and end, the frame or the time of each row.
+        status: the column that holds START, STOP or the like, if any.
+        actions: the binary columns, one per action, each with whether it contains explicit zeros.
     """
 
-    places: Sequence[Mapping[int, Place]] = ()
+    time_points: Sequence[Mapping[int, TimePoint]] = ()
     status: str = ""
     actions: Mapping[str, bool] = field(default_factory=dict)
 
 
 def read_time_table(path: Path) -> TimeTable:
-    """Read a table, and decide its form and its unit. DataError: it cannot be read."""
+    """Read an event table, and infer its format and its unit. Raises `DataError` if it is unreadable."""
     opened = open_time_table(path)
     table = TimeTable(path, opened.header, opened.found, opened.rows, opened.notes)
     if _is_predicted(table):
@@ -66,7 +66,7 @@ def read_time_table(path: Path) -> TimeTable:
     keys = find_time_columns(table.found)
     rows = [(row, cells) for row, cells in table.rows if cells.get("label") != "" or keys == ("start",)]
     if keys:
-        table = replace(table, places=list(_read_places(replace(table, rows=rows), keys)))
+        table = replace(table, time_points=list(_read_time_points(replace(table, rows=rows), keys)))
     if "label" not in table.found:
         cells = {column.name: set(column.texts.values()) for column in list_other_columns(table)}
         flags = {name: {_FLAGS.get(id_key(text)) for text in texts} for name, texts in cells.items()}
@@ -91,27 +91,28 @@ def _label_by_tier(table: Table) -> None:
     """Make the name of a tier the label of its rows, if none of them has a text."""
     if "tier" in table.found and all(ELAN_TIME.match(column.name) for column in list_other_columns(table)):
         table.found.setdefault("label", table.found["tier"])
-    for tier, own in group_rows(table, "tier").items():
-        if tier and "label" in table.found and not own.column("label").texts:
-            for _, cells in own.rows:
+    for tier, tier_rows in group_rows(table, "tier").items():
+        if tier and "label" in table.found and not tier_rows.column("label").texts:
+            for _, cells in tier_rows.rows:
                 cells.update(label=tier, tier="")
 
 
-def read_cell(text: str, where: str, notes: list[Note]) -> Track:
-    """Return the ranges in a cell of ``frame_labels``. DataError: it cannot be read."""
-    spans = spans_in_cell(text, where, named=True)
+def read_cell(text: str, location: str, notes: list[Note]) -> Track:
+    """Return the ranges in a cell of ``frame_labels``. Raises `DataError` if it cannot be parsed."""
+    spans = parse_spans(text, location, has_labels=True)
     if any(is_error(span.name) for span in spans):
         notes.append("frames labelled with a spreadsheet error such as #REF! are taken for unlabelled")
     return Track([span for span in spans if not is_error(span.name)])
 
 
 def read_tracks(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[Track]:
-    """Return the tracks in some rows of a table. DataError: a row does not say what happens when."""
+    """Return the tracks in some rows of a table. Raises `DataError` if a row lacks its label or its time."""
     if not table.rows:
         return []
     if _is_predicted(table):
         return list(_read_segments(table, clip, notes))
-    keys, others = find_time_columns(table.found), list_other_columns(table)
+    keys = find_time_columns(table.found)
+    others = list_other_columns(table)
     if "label" not in table.found:
         if ELAN_TIME.match(table.found.get("start", "")):
             tiers = [column for column in others if not ELAN_TIME.match(column.name)]
@@ -128,12 +129,13 @@ def read_tracks(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[Tra
         table.column(keys[0]).note("each row labels one frame. To use its end or duration, call this column start")
     if not keys:
         return [Track(_read_spans(table, {row: cells.get("label", "") for row, cells in table.rows}), "line")]
-    return [
-        _read_starts(rows, tier)
-        if keys == ("start",)
-        else Track(_read_spans(rows, rows.column("label").texts), tier=tier)
-        for tier, rows in group_rows(table, "tier").items()
-    ]
+    tracks = []
+    for tier, rows in group_rows(table, "tier").items():
+        if keys == ("start",):
+            tracks.append(_read_starts(rows, tier))
+        else:
+            tracks.append(Track(_read_spans(rows, rows.column("label").texts), tier=tier))
+    return tracks
 
 
 def _describe_unlabelled(table: Table, labels: Sequence[TableColumn]) -> list[str]:
@@ -150,22 +152,26 @@ def _read_spans(table: TimeTable, labels: Mapping[int, str], are_instants: bool 
     if not keys:
         return [Span(frame, frame, name, f"row {row}") for frame, (row, name) in enumerate(labels.items())]
     keys = keys[:1] if are_instants else keys
-    places = table.places[: len(keys)]
+    time_points = table.time_points[: len(keys)]
     times: dict[int, float] = {}
     with suppress(DataError):  # they only confirm the frames, and may be dates or timecodes
         times = replace(table.column("time" if keys == ("frame",) else "start_time"), notes=[]).seconds()
-    for key, known in zip(keys, places, strict=True):
-        if missing := [row for row in labels if row not in known]:
+    for key, by_row in zip(keys, time_points, strict=True):
+        if missing := [row for row in labels if row not in by_row]:
             raise DataError(f"{table.column(key).where(missing[0])}: the row has a label, so this cell must be filled.")
     spans = []
     for row, name in labels.items():
-        start, end = places[0][row], places[-1][row]
+        start = time_points[0][row]
+        end = time_points[-1][row]
         if type(start) is not type(end):
             raise DataError(f"{table.path}, row {row}: start and end mix frames and times. Write both in one form.")
         if "duration" in keys:
             if isinstance(start, Timecode) or isinstance(end, Timecode):
                 raise DataError(f"{table.path}, row {row}: with timecodes, give the end in place of the duration.")
-            end = start + end - (isinstance(end, int) and end > 0)
+            duration = end
+            end = start + duration
+            if isinstance(duration, int) and duration > 0:  # a range of frames includes its end
+                end -= 1
         spans.append(Span(start, end, name, f"row {row}", times.get(row)))
     return spans
 
@@ -181,26 +187,27 @@ def _read_starts(table: TimeTable, tier: str) -> Track:
 
 
 def _read_events(table: TimeTable) -> list[Track]:
-    """Read rows that say STATE, POINT, START or STOP. A STOP ends the bout of the same subject and behaviour."""
+    """Read rows with the status STATE, POINT, START or STOP. A STOP ends the bout of the same subject and behaviour."""
     labels = table.column("label").texts
     statuses = {row: text.lower() for row, text in table.column(table.status).texts.items()}
-    points = {row: name for row, name in labels.items() if statuses.get(row) in _POINTS}
+    points = {row: name for row, name in labels.items() if statuses.get(row) in _POINT_STATUSES}
     states = {row: name for row, name in labels.items() if row not in points}
-    subjects, bouts = table.column("subject").texts, []
-    begun: dict[tuple[str, str], list[Span]] = {}
+    subjects = table.column("subject").texts
+    bouts = []
+    open_bouts: dict[tuple[str, str], list[Span]] = {}
     for row, span in zip(states, _read_spans(table, states), strict=True):
-        starts = begun.setdefault((subjects.get(row, ""), name_key(span.name)), [])
-        if len(table.places) == 2:
+        starts = open_bouts.setdefault((subjects.get(row, ""), name_key(span.name)), [])
+        if len(table.time_points) == 2:
             bouts.append(span)
-        elif statuses.get(row) in _STARTS:
+        elif statuses.get(row) in _START_STATUSES:
             starts.append(span)
-        elif statuses.get(row) in _STOPS and starts:
+        elif statuses.get(row) in _STOP_STATUSES and starts:
             bouts.append(starts.pop(0)._replace(end=span.end))
         else:
             raise DataError(
                 f"{table.path}, row {row}: {span.name!r} must be a POINT, a START, or a STOP after a START."
             )
-    if unended := next((starts[-1] for starts in begun.values() if starts), None):
+    if unended := next((starts[-1] for starts in open_bouts.values() if starts), None):
         raise DataError(f"{table.path}, {unended.shown}: {unended.name!r} has a START but no STOP. Add that row.")
     instants = _read_spans(table, points, are_instants=True)
     by_name = ([span for span in instants if span.name == name] for name in dict.fromkeys(points.values()))
@@ -210,7 +217,7 @@ def _read_events(table: TimeTable) -> list[Track]:
 def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo) -> Track:
     """Read a column of 0 and 1 for each action. An empty cell is unknown if its column has zeros, and else 0."""
     actions = [column for column in columns if column.name in table.actions]
-    if not actions or not (table.places or len(table.rows) == clip.frames):
+    if not actions or not (table.time_points or len(table.rows) == clip.frames):
         raise DataError(
             f"{table.path} has no column 'label'. It must have that, or a column of 0 and 1 for each action; and "
             f"frame, or start and end, or time, or a row for every frame. Columns found: {table.listing()}."
@@ -219,13 +226,13 @@ def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo
         if column not in actions and len(set(column.texts.values())) > 1:
             column.note("it holds other values than 0 and 1, and is not taken for an action")
     rows = dict.fromkeys(dict(table.rows), BACKGROUND)
-    of_row = dict(zip(rows, _read_spans(table, rows), strict=True))
-    spans = list(of_row.values())
+    span_by_row = dict(zip(rows, _read_spans(table, rows), strict=True))
+    spans = list(span_by_row.values())
     for column in actions:
         flags = {row: _FLAGS[id_key(text)] for row, text in column.texts.items()}
-        spans += [of_row[row]._replace(name=column.name) for row, is_set in flags.items() if is_set]
+        spans += [span_by_row[row]._replace(name=column.name) for row, is_set in flags.items() if is_set]
         if table.actions[column.name]:
-            spans += [of_row[row]._replace(name=UNKNOWN) for row in rows if row not in flags]
+            spans += [span_by_row[row]._replace(name=UNKNOWN) for row in rows if row not in flags]
     return Track(spans, "flag")
 
 
@@ -252,28 +259,30 @@ def _read_segments(table: Table, clip: CineInfo, notes: list[Note]) -> Iterator[
         yield Track(spans, kind, output if is_tier else "")
 
 
-def _read_places(table: Table, keys: Sequence[str]) -> Iterator[dict[int, Place]]:
-    """Yield the places in each column: times if a header or a cell says so, else frames."""
+def _read_time_points(table: Table, keys: Sequence[str]) -> Iterator[dict[int, TimePoint]]:
+    """Yield the values of each time column by row: seconds if a header or a cell indicates so, else frames."""
     columns = [table.column(key) for key in keys]
     texts = {text for column in columns for text in column.texts.values()}
-    written = [number for text in texts if not text.isdecimal() and (number := parse(text))]
+    numbers = [number for text in texts if not text.isdecimal() and (number := parse(text))]
     names = [column_key(column.name) for column in columns]
-    timed = any(":" in text for text in texts) or any(number.unit for number in written)
-    timed |= any(split_header(column.name)[1] for column in columns)
-    timed |= "time" in keys or any(re.search("time|(?<!frame)s$|sec$", name) for name in names)
-    if not timed and "frame" not in names[0] and any(not number.value.is_integer() for number in written):
-        timed = True
+    is_timed = any(":" in text for text in texts) or any(number.unit for number in numbers)
+    is_timed |= any(split_header(column.name)[1] for column in columns)
+    is_timed |= "time" in keys or any(re.search("time|(?<!frame)s$|sec$", name) for name in names)
+    if not is_timed and "frame" not in names[0] and any(not number.value.is_integer() for number in numbers):
+        is_timed = True
         columns[0].note("it has decimals, so start and end are taken for seconds: name them start_s and end_s")
     for column, name in zip(columns, names, strict=True):
-        codes = {row: code for row, text in column.texts.items() if ":" in text and (code := Timecode.parse(text))}
-        rest = replace(column, texts={row: text for row, text in column.texts.items() if row not in codes})
-        if not timed:
-            yield dict(frames_in(rest))
+        timecodes = {row: code for row, text in column.texts.items() if ":" in text and (code := Timecode.parse(text))}
+        plain_column = replace(column, texts={row: text for row, text in column.texts.items() if row not in timecodes})
+        if not is_timed:
+            yield dict(read_frame_numbers(plain_column))
             continue
-        if "frame" in name and (bare := [row for row, text in rest.texts.items() if text.isdecimal()]):
-            raise DataError(f"{column.where(bare[0])}: the table mixes frames and times. Write all in one form.")
+        if "frame" in name and (unitless_rows := [row for row, text in plain_column.texts.items() if text.isdecimal()]):
+            raise DataError(
+                f"{column.where(unitless_rows[0])}: the table mixes frames and times. Write all in one form."
+            )
         if re.search("(?<!ss)(ms|msec)$", name) and not split_header(column.name)[1]:
-            rest = replace(rest, name=f"{column.name} (ms)")
-        if split_header(rest.name)[1] != "ms" and all("," in text for text in rest.texts.values()):
-            rest = replace(rest, decimal=lambda: ",")  # seconds with three decimals, not thousands
-        yield {**rest.seconds(), **codes}
+            plain_column = replace(plain_column, name=f"{column.name} (ms)")
+        if split_header(plain_column.name)[1] != "ms" and all("," in text for text in plain_column.texts.values()):
+            plain_column = replace(plain_column, decimal=lambda: ",")  # seconds with three decimals, not thousands
+        yield {**plain_column.seconds(), **timecodes}

@@ -39,32 +39,38 @@ def label_frames(
     """Fill the ``targets`` of the videos, and return the outputs.
 
     Args:
-        videos: all of the data set, also those without marks.
-        classes: in order. Some may have no mark.
+        videos: all videos of the data set, including those without marks.
+        classes: the class names in order. Some may have no mark.
         unmarked: the setting ``dataset.unmarked``.
-        notes: receives what the unmarked time was taken to mean.
+        notes: receives a note on how unmarked frames were interpreted.
 
     Raises:
-        DataError: marks contradict each other, or do not show what it means. ConfigError: the setting is invalid.
+        DataError: marks contradict each other, or the meaning of unmarked frames cannot be inferred.
+        ConfigError: the setting is invalid.
     """
     if unmarked not in ("auto", BACKGROUND, "unknown"):
         raise ConfigError(f"dataset.unmarked={unmarked} must be auto, background or unknown.")
     tiers: dict[str, set[str]] = {}
     for mark in (mark for video in videos for mark in video.marks if mark.name):
         tiers.setdefault(mark.tier, set()).add(mark.name)
-    of_model = []
-    if new := NewData.get_current():
-        unmarked = new.inherit("unmarked").get("unmarked", unmarked)
-        of_model = [output for output in new.outputs if output.task in ("frame_classification", "instants")]
+    model_outputs = []
+    if new_data := NewData.get_current():
+        unmarked = new_data.inherit("unmarked").get("unmarked", unmarked)
+        model_outputs = [output for output in new_data.outputs if output.task in ("frame_classification", "instants")]
     if all(len({mark.tier for mark in video.marks if mark.name}) <= 1 for video in videos):
-        return _label_tier(videos, classes, "", unmarked, of_model, notes)
-    listing = few(sorted(tier or few(sorted(names)) for tier, names in tiers.items()))
-    notes.append(f"each tier is an output: {listing}. If they are observers or subjects, keep only one")
+        return _label_tier(videos, classes, "", unmarked, model_outputs, notes)
+    tier_names = few(sorted(tier or few(sorted(names)) for tier, names in tiers.items()))
+    notes.append(f"each tier is an output: {tier_names}. If they are observers or subjects, keep only one")
     outputs = []
     for tier, names in sorted(tiers.items()):
-        own = [replace(v, marks=[m for m in v.marks if m.tier == tier or not (m.tier or m.name)]) for v in videos]
-        known = [output for output in of_model if output.name == name_output(tier)]
-        outputs += _label_tier(own, [name for name in classes if name in names], tier, unmarked, known, notes)
+        tier_videos = []
+        for video in videos:
+            # Marks with neither tier nor label denote unknown frames, and apply to all tiers.
+            marks = [mark for mark in video.marks if mark.tier == tier or not (mark.tier or mark.name)]
+            tier_videos.append(replace(video, marks=marks))
+        tier_classes = [name for name in classes if name in names]
+        tier_outputs = [output for output in model_outputs if output.name == name_output(tier)]
+        outputs += _label_tier(tier_videos, tier_classes, tier, unmarked, tier_outputs, notes)
     return outputs
 
 
@@ -73,38 +79,47 @@ def _label_tier(
     classes: Sequence[str],
     tier: str,
     unmarked: str,
-    of_model: Sequence[OutputSpec],
+    model_outputs: Sequence[OutputSpec],
     notes: list[Note],
 ) -> list[OutputSpec]:
-    """Label the frames for one tier. New data take their meaning from the outputs of the model."""
+    """Label the frames for one tier, and return its outputs. For new data, the model's outputs decide the meaning."""
     kinds = {mark.kind for video in videos for mark in video.marks}
-    instants = {mark.name for v in videos for mark in v.marks if mark.kind == "instant" and unmarked != "unknown"}
+    instants = {
+        mark.name for video in videos for mark in video.marks if mark.kind == "instant" and unmarked != "unknown"
+    }
     if kinds & {"flag", "action"}:
         has_background = True
     elif unmarked != "auto":
         has_background = unmarked == BACKGROUND
-    elif of_model:
-        has_background = all(each.classes[0] == BACKGROUND for each in of_model)
+    elif model_outputs:
+        has_background = all(output.classes[0] == BACKGROUND for output in model_outputs)
         has_background &= "bout" in kinds or not is_rest_marked(videos)
     else:
         has_background = infer_background(_select_marks(videos, {"", *classes} - instants))
     for video in videos:
         if has_background and all(mark.kind == "single" for mark in video.marks):
-            video.marks = join_marks(video.marks)  # only runs show what lasts, and what is a slip
+            video.marks = join_marks(video.marks)  # only joined runs distinguish lasting states from instants
     marks = [mark for video in videos for mark in video.marks]
-    unflagged = sum(mark.last + 1 - mark.first for mark in marks if mark.kind == "flag" and not mark.name)
-    if has_background and unflagged <= SLACK_FRAMES * len(videos):
+    num_unknown_frames = sum(mark.last + 1 - mark.first for mark in marks if mark.kind == "flag" and not mark.name)
+    if has_background and num_unknown_frames <= SLACK_FRAMES * len(videos):
         events = set(classes) - {BACKGROUND}
         instants |= {name for name in events if are_single_frames([mark for mark in marks if mark.name == name])}
 
     states = [name for name in classes if name not in instants]
-    outputs = [output for output in of_model if has_background and output.classes[0] == BACKGROUND]
+    outputs = [output for output in model_outputs if has_background and output.classes[0] == BACKGROUND]
     if not {*classes} <= {name for output in outputs for name in output.classes}:
-        whole = OutputSpec(name=name_output(tier) or FRAME_LABEL, task="frame_classification", classes=tuple(states))
-        outputs = _divide_output(whole, videos, tier) if has_background else [whole] * bool(states)
-        names = tuple(name for name in classes if name in instants)
-        whole = OutputSpec(name=name_output(INSTANT, tier), task="instants", classes=names)
-        outputs += _divide_output(whole, videos, whole.name)
+        state_output = OutputSpec(
+            name=name_output(tier) or FRAME_LABEL, task="frame_classification", classes=tuple(states)
+        )
+        if has_background:
+            outputs = _divide_output(state_output, videos, tier)
+        elif states:
+            outputs = [state_output]
+        else:
+            outputs = []
+        instant_classes = tuple(name for name in classes if name in instants)
+        instant_output = OutputSpec(name=name_output(INSTANT, tier), task="instants", classes=instant_classes)
+        outputs += _divide_output(instant_output, videos, instant_output.name)
     for output in outputs:
         is_instant = output.task == "instants"
         for video in videos:
@@ -130,34 +145,35 @@ def _divide_output(output: OutputSpec, videos: Sequence[MarkedVideo], prefix: st
 
 
 def _paint_video(video: MarkedVideo, output: OutputSpec, has_background: bool) -> None:
+    """Store a video's per-frame targets for one output: class indices, or NaN for unlabelled frames."""
     if not video.marks:
         video.notes.append(
             "a video without marks is background throughout: if nobody has labelled it, leave it out or write ? as its "
             "frame_labels"
         )
-    values = {name: float(place) for place, name in enumerate(output.classes) if place or not has_background}
+    values = {name: float(index) for index, name in enumerate(output.classes) if index or not has_background}
     unmarked = [0.0 if has_background else math.nan] * video.frames
     for mark in video.marks:
         if not mark.name:
             unmarked[mark.first : mark.last + 1] = [math.nan] * (mark.last + 1 - mark.first)
-    video.targets[output.name] = paint_frames(video.marks, values, unmarked, video.where, video.notes)
+    video.targets[output.name] = paint_frames(video.marks, values, unmarked, video.location, video.notes)
 
 
 def _describe_gaps(
     videos: Sequence[MarkedVideo], outputs: Sequence[OutputSpec], has_background: bool, unmarked: str
 ) -> list[Note]:
-    """Return a line that says what the unmarked frames mean, if there are any."""
+    """Return a note on how the unmarked frames were interpreted, if there are any."""
     videos = [video for video in videos if any(output.name in video.targets for output in outputs)]
-    count = sum(len(gap) for video in videos for gap in find_gaps(video.marks, video.frames))
-    start = f"{count:,} of {sum(video.frames for video in videos):,} frames have no mark, and are"
-    if count <= (0 if has_background else SLACK_FRAMES):
+    num_unmarked = sum(len(gap) for video in videos for gap in find_gaps(video.marks, video.frames))
+    prefix = f"{num_unmarked:,} of {sum(video.frames for video in videos):,} frames have no mark, and are"
+    if num_unmarked <= (0 if has_background else SLACK_FRAMES):
         return []
     if has_background:
         names = few([output.name for output in outputs])
         return [
-            Remark("note", f"{start} background in {names}; if nobody has labelled them, set dataset.unmarked=unknown")
+            Remark("note", f"{prefix} background in {names}; if nobody has labelled them, set dataset.unmarked=unknown")
         ]
-    line = f"{start} unlabelled; if nothing happens in them, set dataset.unmarked=background"
+    line = f"{prefix} unlabelled; if nothing happens in them, set dataset.unmarked=background"
     if unmarked == "auto" and all(map(_ends_early, videos)):
         return [f"{line}. The labels of every video end early: were they made at another frame rate?"]
     return [Remark("note", line)]

@@ -1,4 +1,4 @@
-"""Ranges of frames or times with a label, as people write them in a cell or in a table for each clip."""
+"""Labelled intervals (spans) in frames, seconds or timecodes, and their syntax in the cell of a table."""
 
 import re
 from dataclasses import dataclass
@@ -21,21 +21,23 @@ CLIP_COLUMN = {"video": ("clip", "video_id", "video_name", "case_id")}
 """Names of a column that says which clip a row is about."""
 
 _TIMECODE = re.compile(r"(\d\d?):([0-5]\d):([0-5]\d)([:;])(\d\d)")
-_PLACE = (
+_TIME_POINT = (
     r"\d\d?:\d\d:\d\d[:;]\d\d(?![\d.,]\d)|(?:\d{1,4}:)?\d{1,6}:\d\d(?:[.,]\d{1,9})?(?!\d)"
     r"|\d{1,9}(?:[.,]\d{1,9})?(?: ?(?:ms|sec|s|min)\b)?"
 )
 _TO = r" ?(?:--?>?|\u2014|~|\.\.|to) ?"
-_RANGE = re.compile(rf"({_PLACE})(?:{_TO}({_PLACE}))?(?= ?(?:[;\n]|, |$))")
-_LABELLED_RANGE = re.compile(rf"({_PLACE}){_TO}({_PLACE}) ?: ?(?=[^;\n])")
-_LABELLED_PLACE = re.compile(rf"({_PLACE})() ?: ?(?=[^;\n])")
-_LABEL_END = re.compile(rf"[;\n]|$|[,|] ?(?=(?:{_PLACE}) ?:)|[,| ] ?(?=(?:{_PLACE}){_TO}(?:{_PLACE}) ?:)")
+_RANGE = re.compile(rf"({_TIME_POINT})(?:{_TO}({_TIME_POINT}))?(?= ?(?:[;\n]|, |$))")
+_LABELLED_RANGE = re.compile(rf"({_TIME_POINT}){_TO}({_TIME_POINT}) ?: ?(?=[^;\n])")
+_LABELLED_TIME_POINT = re.compile(rf"({_TIME_POINT})() ?: ?(?=[^;\n])")
+_LABEL_END = re.compile(
+    rf"[;\n]|$|[,|] ?(?=(?:{_TIME_POINT}) ?:)|[,| ] ?(?=(?:{_TIME_POINT}){_TO}(?:{_TIME_POINT}) ?:)"
+)
 _NO_SEPARATOR = re.compile(r"[^;,|\n ]")
 
 
 @dataclass(frozen=True)
 class Timecode:
-    """An SMPTE timecode: whole seconds, a frame within the last of them, and whether numbers are dropped."""
+    """An SMPTE timecode: whole seconds, the frame within that second, and whether it is drop-frame."""
 
     seconds: int
     frame: int
@@ -48,12 +50,12 @@ class Timecode:
         return code and cls(3600 * int(code[1]) + 60 * int(code[2]) + int(code[3]), int(code[5]), code[4] == ";")
 
 
-Place = int | float | Timecode
+TimePoint = int | float | Timecode
 """A frame (int), a time in seconds (float), or a timecode."""
 
 
 class Span(NamedTuple):
-    """A label from one place to another.
+    """A labelled interval, in the unit in which it was written.
 
     Attributes:
         start: where it begins.
@@ -63,58 +65,60 @@ class Span(NamedTuple):
         time: when it begins, if its table gives that beside the frame; in seconds if the table names a unit.
     """
 
-    start: Place
-    end: Place
+    start: TimePoint
+    end: TimePoint
     name: str
     shown: str
     time: float | None = None
 
 
-def spans_in_cell(text: str, where: str, named: bool) -> list[Span]:
-    """Read ``10-20:systole;21:diastole``, ``0:00-1:30:rest`` or ``1.5s-3s:walk``; without ``named``, no labels.
+def parse_spans(text: str, location: str, has_labels: bool) -> list[Span]:
+    """Parse ``10-20:systole;21:diastole``, ``0:00-1:30:rest`` or ``1.5s-3s:walk``, or such ranges without labels.
 
     Raises:
-        DataError: a part is none of these, or mixes frames and times.
+        DataError: an entry is none of these, or mixes frames and times.
     """
     text = re.sub(r"[^\S\n]+", " ", text)
-    signs = "".join(sign if len(sign := plain(char)) == 1 else char for char in text)  # labels keep their own
-    found = []
+    # Typographic dashes and the like are replaced one for one, so that labels can be cut from the original text.
+    normalised = "".join(sign if len(sign := plain(char)) == 1 else char for char in text)
+    spans = []
     stop = 0
-    while first := _NO_SEPARATOR.search(signs, stop):
-        at = first.start()
-        patterns = (_LABELLED_RANGE, _LABELLED_PLACE) if named else (_RANGE,)
-        match = next(filter(None, (pattern.match(signs, at) for pattern in patterns)), None)
+    while first := _NO_SEPARATOR.search(normalised, stop):
+        position = first.start()
+        patterns = (_LABELLED_RANGE, _LABELLED_TIME_POINT) if has_labels else (_RANGE,)
+        match = next(filter(None, (pattern.match(normalised, position) for pattern in patterns)), None)
         if match is None:
-            part = re.split("[;\n]", text[at : at + SHOWN])[0]
-            form = "frames and a label such as 10-20:systole" if named else "0, 1, or frames such as 10-20"
+            excerpt = re.split("[;\n]", text[position : position + SHOWN])[0]
+            form = "frames and a label such as 10-20:systole" if has_labels else "0, 1, or frames such as 10-20"
             raise DataError(
-                f"{where}: {part!r} is not {form}. Frames count from 0, times are written as 0:04-1:30 or 4s-90s, and "
-                "several are separated by ';'."
+                f"{location}: {excerpt!r} is not {form}. Frames count from 0, times are written as 0:04-1:30 or "
+                "4s-90s, and several are separated by ';'."
             )
-        following = _LABEL_END.search(signs, match.end()) if named else None
+        following = _LABEL_END.search(normalised, match.end()) if has_labels else None
         stop = following.start() if following else match.end()
-        shown = repr(text[at:stop].strip()[:SHOWN])
-        start, end = _ends(match[1], match[2] or match[1], f"{where}: {shown}")
+        shown = repr(text[position:stop].strip()[:SHOWN])
+        start, end = _parse_ends(match[1], match[2] or match[1], f"{location}: {shown}")
         name = text[match.end() : stop].strip()
-        if re.match(rf"(?:\d\d(?:[:.,]\d+)*{_TO})?\d+:\d\d(?:[-:]|$)", signs[match.end() : stop]) and not match[2]:
-            raise DataError(f"{where}: {shown} looks like times without a label. Write 0:04-1:30:rest.")
-        found.append(Span(start, end, name, shown))
-    return found
+        if re.match(rf"(?:\d\d(?:[:.,]\d+)*{_TO})?\d+:\d\d(?:[-:]|$)", normalised[match.end() : stop]) and not match[2]:
+            raise DataError(f"{location}: {shown} looks like times without a label. Write 0:04-1:30:rest.")
+        spans.append(Span(start, end, name, shown))
+    return spans
 
 
-def _ends(first: str, last: str, what: str) -> tuple[Place, Place]:
+def _parse_ends(first: str, last: str, subject: str) -> tuple[TimePoint, TimePoint]:
     """Read both ends of a range; a unit behind the second holds for both."""
     unit = number.unit if (number := parse(last)) else ""
-    start, end = _place(first, unit, what), _place(last, "", what)
+    start = _parse_time_point(first, unit, subject)
+    end = _parse_time_point(last, "", subject)
     if type(start) is not type(end) or first.count(":") > last.count(":"):
         raise DataError(
-            f"{what} mixes frames and times, or lacks its label. Write both ends in one form: 10-20, 0:04-1:30 or "
+            f"{subject} mixes frames and times, or lacks its label. Write both ends in one form: 10-20, 0:04-1:30 or "
             "4s-90s."
         )
     return start, end
 
 
-def _place(text: str, unit: str, what: str) -> Place:
+def _parse_time_point(text: str, unit: str, subject: str) -> TimePoint:
     if (timecode := Timecode.parse(text)) is not None:
         return timecode
     if (seconds := clock_seconds(text)) is not None:
@@ -124,13 +128,13 @@ def _place(text: str, unit: str, what: str) -> Place:
         return number.value * scale
     if not text.isdecimal():
         raise DataError(
-            f"{what}: {text!r} is neither the number of a frame nor a time. Write seconds with their unit, as in "
+            f"{subject}: {text!r} is neither the number of a frame nor a time. Write seconds with their unit, as in "
             "1.5s-3s, and separate ranges by ';'."
         )
     return int(text)
 
 
-def frames_in(column: TableColumn) -> dict[int, int]:
+def read_frame_numbers(column: TableColumn) -> dict[int, int]:
     """Return the numbers of frames in a column, by row.
 
     Raises:
@@ -138,21 +142,22 @@ def frames_in(column: TableColumn) -> dict[int, int]:
     """
     if all(len(text) < 10 and text.isdecimal() for text in column.texts.values()):
         return {row: int(text) for row, text in column.texts.items()}
-    found = column.numbers()
-    for row, value in found.items():
+    values = column.numbers()
+    for row, value in values.items():
         if value < 0 or not value.is_integer():
+            advice = " It may be a time in seconds." if value > 0 else ""
             raise DataError(
                 f"{column.where(row)}: {column.texts[row][:SHOWN]!r} is not the number of a frame, counted from 0."
-                + " It may be a time in seconds." * (value > 0)
+                f"{advice}"
             )
-    return {row: int(value) for row, value in found.items()}
+    return {row: int(value) for row, value in values.items()}
 
 
-def names_picture(text: str) -> bool:
-    """Whether a cell names a picture, which may be one frame of a clip."""
+def is_image_name(text: str) -> bool:
+    """Return whether a cell is the name of an image file, which may be one frame of a clip."""
     return text.lower().endswith(tuple(SUFFIXES))
 
 
-def remarks(table: Table, called: str) -> list[Note]:
-    """Return the notes on a clip's table for `Case.notes`, which name no file."""
-    return [reword(note, str(note).replace(table.path.name, called, 1)) for note in table.notes]
+def list_table_notes(table: Table, description: str) -> list[Note]:
+    """Return a table's notes for `Case.notes`, with its file name replaced by a description."""
+    return [reword(note, str(note).replace(table.path.name, description, 1)) for note in table.notes]

@@ -1,4 +1,4 @@
-"""Decide whether nothing happens in the time that nobody has marked, or whether its class is unknown."""
+"""Infer what frames without a temporal annotation mean: background (nothing happens), or an unknown class."""
 
 import itertools
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ from medvid_standard.datasets.manifest_parts.events.marks import (
 )
 
 NEARLY_ALL = 0.9
-_REST = {BACKGROUND, "rest", "none", "normal"}
+_REST_LABELS = {BACKGROUND, "rest", "none", "normal"}
 
 
 @dataclass
@@ -25,16 +25,16 @@ class MarkedVideo:
 
     Attributes:
         frames: the number of its frames.
-        marks: named by their class. The frames of a mark without a name are unknown.
-        where: how errors about them begin.
-        notes: receives what the user should know, see `Case.notes`.
-        is_blank: whether nothing shows that anybody has looked at it.
+        marks: its labelled ranges of frames. The frames of a mark without a name are unknown.
+        location: the prefix of error messages about the marks.
+        notes: receives warnings for the user, see `Case.notes`.
+        is_blank: whether its cell in the manifest is empty, so that it may never have been annotated.
         targets: receives its `Case.frame_targets`.
     """
 
     frames: int
     marks: list[Mark]
-    where: str
+    location: str
     notes: list[Note] = field(default_factory=list)
     is_blank: bool = False
     targets: dict[str, tuple[float, ...]] = field(default_factory=dict)
@@ -46,7 +46,9 @@ class MarkedVideo:
     def list_overlaps(self) -> list[tuple[Mark, Mark]]:
         """Return the neighbours that happen at once, for longer than a slip."""
         pairs = self.list_neighbours()
-        return [(one, other) for one, other in pairs if other.first <= one.last and not is_slip(one, other)]
+        return [
+            (earlier, later) for earlier, later in pairs if later.first <= earlier.last and not is_slip(earlier, later)
+        ]
 
     def list_gaps(self) -> list[range]:
         """Return the runs of unmarked frames that are too long to be slips."""
@@ -54,56 +56,67 @@ class MarkedVideo:
 
 
 def are_single_frames(marks: Sequence[Mark]) -> bool:
-    """Whether most marks were put on a single frame, and the others have at most slipped into a second one."""
+    """Return whether most marks were put on a single frame, and the others have at most slipped into a second one."""
     singles = sum(mark.first == mark.last and mark.kind in ("single", "flag") for mark in marks)
     return 2 * singles > len(marks) and all(mark.last - mark.first <= 1 for mark in marks)
 
 
 def is_rest_marked(videos: Sequence[MarkedVideo]) -> bool:
-    """Whether a video has gaps although its rest has a label, so that they must mean something else."""
-    return any(video.list_gaps() and any(mark.name.lower() in _REST for mark in video.marks) for video in videos)
+    """Return whether a video has gaps although rest is labelled explicitly, so that gaps cannot mean rest."""
+    return any(video.list_gaps() and any(mark.name.lower() in _REST_LABELS for mark in video.marks) for video in videos)
 
 
 def infer_background(videos: Sequence[MarkedVideo]) -> bool:
-    """Return whether the unmarked time is background. DataError: the marks do not show it."""
-    videos = [v for v in videos if any(mark.name and mark.kind not in ("phase", "start", "line") for mark in v.marks)]
+    """Return whether unmarked frames are background, judging by the pattern of the marks.
+
+    Sparse, recurring or overlapping events suggest background. Phases that cover nearly all frames, or frames that are
+    sampled at regular intervals, suggest that the remaining frames are just unlabelled.
+
+    Raises:
+        DataError: if the marks are inconclusive.
+    """
+    videos = [
+        video
+        for video in videos
+        if any(mark.name and mark.kind not in ("phase", "start", "line") for mark in video.marks)
+    ]
     marks = [mark for video in videos for mark in video.marks if mark.name]
     pairs = [pair for video in videos for pair in video.list_neighbours()]
     gaps = [(gap, video) for video in videos for gap in video.list_gaps()]
     if any(mark.kind == "bout" for mark in marks):
         return bool(gaps) or any(video.list_overlaps() for video in videos)
-    frames = sum(video.frames for video in videos)
-    marked = frames - sum(len(gap) for gap, _ in gaps)
-    before = sum(len(gap) for gap, _ in gaps if gap.start == 0)
-    after = sum(len(gap) for gap, video in gaps if gap.stop == video.frames)
+    num_frames = sum(video.frames for video in videos)
+    num_marked = num_frames - sum(len(gap) for gap, _ in gaps)
+    num_leading = sum(len(gap) for gap, _ in gaps if gap.start == 0)
+    num_trailing = sum(len(gap) for gap, video in gaps if gap.stop == video.frames)
     names = {mark.name for mark in marks}
-    if marked >= NEARLY_ALL * frames or is_rest_marked(videos):
+    if num_marked >= NEARLY_ALL * num_frames or is_rest_marked(videos):
         return False
-    if any(other.first + SLACK_FRAMES < one.last < other.last for one, other in pairs):
+    if any(later.first + SLACK_FRAMES < earlier.last < later.last for earlier, later in pairs):
         return True  # actions overlap
-    if marked >= NEARLY_ALL * (frames - after):
-        return False  # the labelling broke off
+    if num_marked >= NEARLY_ALL * (num_frames - num_trailing):
+        return False  # the annotator stopped before the end
     if len(names) == 1:
         return True
-    repeats = sum(one.name == other.name for one, other in pairs)
+    num_repeats = sum(earlier.name == later.name for earlier, later in pairs)
     advice = ""
     if are_single_frames(marks) or all(mark.first == mark.last for mark in marks):
-        steps = [{other.first - one.first for one, other in video.list_neighbours()} for video in videos]
-        if repeats and all(max(own) - min(own) <= 1 for own in steps if own):
+        steps = [{later.first - earlier.first for earlier, later in video.list_neighbours()} for video in videos]
+        if num_repeats and all(max(video_steps) - min(video_steps) <= 1 for video_steps in steps if video_steps):
             return False  # frames were sampled at even steps
         may_be_phases = len(names) > 2 and all(len(video.marks) <= len(names) for video in videos)
-        if before and not may_be_phases and repeats < (1 - NEARLY_ALL) * len(pairs):
-            return True  # instants take turns
+        if num_leading and not may_be_phases and num_repeats < (1 - NEARLY_ALL) * len(pairs):
+            return True  # instants of different classes alternate
         advice = " If each label lasts until the next one, give a table with the columns start and label."
-    elif 2 * sum(other.first - one.last - 1 > SLACK_FRAMES for one, other in pairs) >= len(pairs):
-        if 2 * marked <= frames or 4 * repeats > len(pairs):
-            return True  # bouts stand apart, and are rare or recur
-    elif 2 * marked > frames and marked >= NEARLY_ALL * (frames - before - after):
+    elif 2 * sum(later.first - earlier.last - 1 > SLACK_FRAMES for earlier, later in pairs) >= len(pairs):
+        if 2 * num_marked <= num_frames or 4 * num_repeats > len(pairs):
+            return True  # bouts are separated by gaps, and are rare or recur
+    elif 2 * num_marked > num_frames and num_marked >= NEARLY_ALL * (num_frames - num_leading - num_trailing):
         return False  # phases, of which the beginning and the end are missing
     if any(video.list_neighbours() and not video.list_gaps() for video in videos):
         return False  # several classes fill a whole video, and leave no rest
     raise DataError(
-        f"{1 - marked / frames:.0%} of the frames have no label, and the files do not show what that means. Set "
-        "dataset.unmarked=background if every event is marked and nothing happens in between, or "
+        f"{1 - num_marked / num_frames:.0%} of the frames have no label, and the files do not show what that means. "
+        "Set dataset.unmarked=background if every event is marked and nothing happens in between, or "
         f"dataset.unmarked=unknown if nobody has labelled these frames.{advice}"
     )
