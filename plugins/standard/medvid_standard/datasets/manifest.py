@@ -115,7 +115,7 @@ def index(root: Path | None, config: ManifestConfig) -> Index:
     """List the cases, reading the header of every video. An unreadable video is skipped and reported.
 
     Raises:
-        DataError: if the table, a column, a file, a cell or a mask is missing or does not fit; the message names the row.
+        DataError: if the table, a column, a file, a cell or a mask is missing or does not fit. It names the row.
         ConfigError: if class names and mask values do not fit, or settings contradict each other.
     """
     with pseudonymise_errors(root):

@@ -289,7 +289,7 @@ def _read_point_table(path: Path, videos: Sequence[Video], min_likelihood: float
     for video, video_table in table_by_video.items():
         yield (
             video.row,
-            replace(_collect_points(video_table, points_by_row, list(notes)), names=tuple(body_parts), pictures=images),
+            replace(_collect_points(video_table, points_by_row, list(notes)), names=tuple(body_parts), images=images),
         )
 
 

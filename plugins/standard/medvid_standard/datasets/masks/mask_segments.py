@@ -52,7 +52,7 @@ def segments_source(
         The masks; the frames that they refer to, None for all; and notes on what was assumed.
 
     Raises:
-        DataError: they belong to another clip, do not say which frames they belong to, or have another size.
+        DataError: they belong to another clip, do not identify their frames, or have another size.
     """
     layers_by_frame: list[list[Part]] = [[] for _ in images]
     notes: list[Note] = []
