@@ -54,7 +54,7 @@ def is_loose(path: Path, settings: Sequence[str]) -> bool:
     return not has_dataset_setting and path.exists() and not datasets_for(registry(), path, needs_labels=False)
 
 
-def list_loose_videos(path: Path, stills: bool | None = None, chosen: Sequence[Path] = ()) -> Index:
+def find_loose(path: Path, stills: bool | None = None, chosen: Sequence[Path] = ()) -> Index:
     """List the videos at a path. Subfolders are searched only if there are no others; otherwise a note mentions them.
 
     ``stills`` is the setting ``dataset.stills``. For ``chosen``, see `listed`.
